@@ -138,6 +138,7 @@ pub struct Ingester {
     tenants: AllTenants,
     gateway: Option<Gateway>,
     former_owners: OnceLock<Box<stored::FormerOwners>>,
+    ring_budget: Mutex<stored::RingBudget>,
     /// `None` unless [`Self::sample_requests`] was called.
     requests: Mutex<Option<replica_labels::Requests>>,
 }
@@ -231,6 +232,7 @@ impl Ingester {
             tenants,
             gateway: parts.gateway,
             former_owners: OnceLock::new(),
+            ring_budget: Mutex::new(stored::RingBudget::default()),
             requests: Mutex::new(None),
         }))
     }

@@ -168,8 +168,8 @@ impl Build<'_> {
             if let Some(ring) = membership.map(Arc::downgrade) {
                 let fanout = Arc::downgrade(&reading.fanout);
                 ingester.set_former_owners(move |tenant, range| {
-                    ring.upgrade()?.moved_until().filter(|until| range.min <= *until)?;
-                    Some(fanout.upgrade()?.tenant(tenant))
+                    let fanout = ring.upgrade()?.may_have_moved(range).then(|| fanout.upgrade())??;
+                    Some(fanout.tenant(tenant))
                 });
             }
         }

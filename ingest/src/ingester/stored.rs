@@ -42,6 +42,28 @@ const REJECTED_AT: Timestamp = Timestamp::MAX;
 /// Returns a reader of the ring, if its other members may have samples of a tenant's series here in a time range.
 pub(super) type FormerOwners = dyn Fn(&Tenant, TimeRange) -> Option<Arc<dyn Select>> + Send + Sync;
 
+/// Limits the time that requests of live senders spend reading from the ring. Such reads cost far more than the writes, and a
+/// ring often grows just because it has a backlog.
+#[derive(Default)]
+pub(super) struct RingBudget {
+    /// The monotonic time at which the budget is full again.
+    full_at: Duration,
+}
+
+impl RingBudget {
+    /// The reads may take one part in this many of all time, after a burst.
+    const PARTS: u32 = 20;
+    const BURST: Duration = Duration::from_secs(5);
+
+    fn is_left(&self, now: Duration) -> bool {
+        self.full_at < now + Self::BURST * Self::PARTS
+    }
+
+    fn spend(&mut self, began: Duration, now: Duration) {
+        self.full_at = self.full_at.max(now) + now.saturating_sub(began) * Self::PARTS;
+    }
+}
+
 /// A batch with samples for which another value is stored.
 pub(super) struct Conflicting {
     /// The batch to commit, in which those samples keep their places but cannot be stored.
@@ -92,11 +114,21 @@ impl Ingester {
         let now = self.core.env.clock.now();
         let floats = batch.floats.iter().map(|sample| sample.at);
         let times = floats.chain(batch.histograms.iter().map(|sample| sample.at));
-        let mut old = TimeRange::new(times.clone().min().unwrap_or(now), now.saturating_sub(MOVED_OLD_MS));
-        let former_owners = self.former_owners.get().filter(|_| !old.is_empty());
+        let (oldest, newest) = times.fold((now, Timestamp::MIN), |(min, max), at| (min.min(at), max.max(at)));
+        let mut old = TimeRange::new(oldest, newest.min(now.saturating_sub(MOVED_OLD_MS)));
+        if old.is_empty() {
+            return Ok(None);
+        }
+        // Only backfill waits for other sources. A live sender would retry the request, and hold back all its later samples.
+        let (is_live, began) = (
+            newest >= now.saturating_sub(BLOCK_RANGE_MS),
+            self.core.env.clock.monotonic(),
+        );
+        let former_owners = (self.former_owners.get()).filter(|_| !is_live || self.ring_budget.lock().is_left(began));
         let ring = former_owners.and_then(|of| of(&batch.tenant, old));
+        let is_budgeted = is_live && ring.is_some();
         if ring.is_none() {
-            old.max = now.saturating_sub(OLD_MS);
+            old.max = old.max.min(now.saturating_sub(OLD_MS));
         }
         let old = self.core.retained(&batch.tenant, old);
         if old.is_empty() {
@@ -105,8 +137,9 @@ impl Ingester {
         let mut samples = BTreeSet::new();
         let compared = Box::pin(self.compare(gateway, ring, batch, old, &mut samples));
         let compared = within(&*self.core.env.clock, TIME_MAX, compared).await;
-        // Only backfill waits for the bucket. A live sender would retry the request, and hold back all its later samples.
-        let is_live = times.max() >= Some(now.saturating_sub(BLOCK_RANGE_MS));
+        if is_budgeted {
+            self.ring_budget.lock().spend(began, self.core.env.clock.monotonic());
+        }
         match compared.unwrap_or_else(|| Err("the read takes too long".to_owned())) {
             Err(reason) if !is_live => Err(format!("cannot compare old samples with the stored ones: {reason}")),
             _ => Ok((!samples.is_empty()).then(|| Conflicting::new(batch, samples))),
@@ -122,9 +155,6 @@ impl Ingester {
         old: TimeRange,
         conflicts: &mut BTreeSet<usize>,
     ) -> Result<(), String> {
-        let times = batch.floats.iter().map(|sample| sample.at);
-        let newest = times.chain(batch.histograms.iter().map(|sample| sample.at)).max();
-        let old = TimeRange::new(old.min, old.max.min(newest.unwrap_or(old.max)));
         if ring.is_none() && !gateway.may_have_more(&batch.tenant, old).await {
             return Ok(());
         }
@@ -202,5 +232,24 @@ impl Ingester {
         let all = lookups.values_mut().flat_map(BTreeMap::values_mut);
         all.for_each(|probes| probes.sort_by_key(|probe| probe.at));
         lookups
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constant_demand_gets_a_burst_and_then_a_small_share_of_the_time() {
+        let (mut budget, second) = (RingBudget::default(), Duration::from_secs(1));
+        let mut is_granted = |at: &u32| {
+            let is_left = budget.is_left(second * *at);
+            if is_left {
+                budget.spend(second * *at, second * (at + 1));
+            }
+            is_left
+        };
+        let granted = Vec::from_iter((0..2000).filter(&mut is_granted));
+        assert_eq!((&granted[..5], granted.len()), (&[0, 1, 2, 3, 4][..], 105));
     }
 }

@@ -18,7 +18,7 @@ pub(crate) use lag::Progress;
 use crate::{
     alerts::{Due, is_watchdog},
     backend::{self, Failure, Sink, Source, float},
-    outage::Lags,
+    outage::{Lags, Outage},
     reads::Reads,
     spec::{GroupSpec, RuleSpec},
     template::Expander,
@@ -161,8 +161,8 @@ pub struct Group {
     is_analysed: bool,
     /// The recorded input that is incomplete for the next evaluation.
     lags: Lags,
-    /// A time before the outage that ended just before the group's first evaluation, if there was one.
-    interrupted: Option<Timestamp>,
+    /// The outage that the group is catching up on, if it is recent.
+    outage: Option<Outage>,
     /// The scheduled time of the last evaluation, as opposed to when it actually ran.
     scheduled: Option<Timestamp>,
     last_evaluation: Option<Timestamp>,
@@ -207,7 +207,7 @@ impl Group {
             resumed: Arc::default(),
             is_analysed: false,
             lags: Lags::new(),
-            interrupted: None,
+            outage: None,
             scheduled: None,
             last_evaluation: None,
             evaluation_time: Duration::ZERO,
@@ -285,11 +285,12 @@ impl Group {
         for rule in &mut self.rules {
             let started = clock.monotonic();
             rule.last_evaluation = Some(clock.now());
-            let awaited = match lag::check(rule, &lags, inputs) {
-                Ok(()) => outputs.await_inputs(&rule.reads, inputs, at).await,
-                Err(held) => {
+            let lagging = lag::worst(rule, &lags, inputs);
+            let awaited = match &lagging {
+                None => outputs.await_inputs(&rule.reads, inputs, at).await,
+                Some(lagging) => {
                     rule.recall_firing(inputs).await;
-                    Err(held)
+                    Err(lag::failure(lagging))
                 }
             };
             let mut outcome = match awaited {
@@ -303,6 +304,7 @@ impl Group {
                 }
                 _ => {}
             }
+            rule.backlog.lock().refusal = lag::refusal(outcome.as_ref().err(), lagging.map(|(lag, _)| lag));
             let has_failed = outcome.is_err();
             if outcome.as_ref().err().is_none_or(|error| error.is(ErrorKind::Conflict)) {
                 rule.report_lost(&ended, inputs);
@@ -495,7 +497,7 @@ impl Inputs {
             && rule.alerting.is_none()
             && samples.iter().any(|sample| sample.labels.get("le").is_some())
         {
-            return Err(Failure::permanent(cut.text.clone()));
+            return Err(Failure::permanent(ErrorKind::Incomplete.because(cut.text.clone())));
         }
         let caveats = warnings.into_iter().filter(Warning::is_caveat);
         let caveats = Vec::from_iter(caveats.map(|caveat| caveat.text));

@@ -42,6 +42,11 @@ impl Outage {
         is_first: false,
     };
 
+    /// Whether senders have had their time to deliver a backlog at `now`.
+    pub(crate) fn is_waited_out(self, now: Timestamp) -> bool {
+        now - self.ended >= WAIT_MAX_MS
+    }
+
     /// A time before it began, as far as that is known.
     pub(crate) fn earliest(self) -> Timestamp {
         self.before() - SAVE_STEP_MS
@@ -63,6 +68,9 @@ pub enum Lag {
     Past,
     /// Also the newest evaluation.
     Present,
+    /// The newest evaluation, which was refused because its result would be wrong. The number counts the rules through
+    /// which the refusal has passed.
+    Refused(u8),
 }
 
 /// The lag of the outputs of recording rules, each named by its metric and fixed labels.

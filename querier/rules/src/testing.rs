@@ -8,6 +8,7 @@ use crate::{
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env, Rng, memory::MemoryFs, testing::TestSpawn},
+    error::ErrorKind,
     tenant::Tenant,
     time::Timestamp,
 };
@@ -69,6 +70,7 @@ impl Time {
 pub(crate) enum Fault {
     Fail,
     Hang,
+    Refuse,
 }
 
 type Faults = Box<dyn Fn(&str, Timestamp) -> Option<Fault> + Send>;
@@ -129,6 +131,7 @@ impl Source for Site {
     ) -> BoxFuture<'a, Result<Value, Failure>> {
         match self.faults.lock()(expr, at) {
             Some(Fault::Fail) => Box::pin(async { Err(Failure::Temporary("unavailable".to_owned())) }),
+            Some(Fault::Refuse) => Box::pin(async { Err(Failure::permanent(ErrorKind::Incomplete.because("cut"))) }),
             Some(Fault::Hang) => Box::pin(std::future::pending()),
             None => self.storage.query(tenant, expr, at, partial),
         }

@@ -152,7 +152,7 @@ fn new_owner_refuses_a_second_value_that_only_a_former_owner_holds() -> anyhow::
     cluster.wait_active(2)?;
     eventually(|| {
         let records = std::fs::read_to_string(cluster.nodes[1].launch.data.join("ring-disks.json"))?;
-        anyhow::ensure!(Regex::new(r#""moved_until": ?\d"#)?.is_match(&records), "{records}");
+        anyhow::ensure!(Regex::new(r#""moved": ?\["#)?.is_match(&records), "{records}");
         Ok(())
     })?;
     for value in [9.0, 1.0] {

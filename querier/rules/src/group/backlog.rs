@@ -21,6 +21,8 @@ pub(super) struct Backlog {
     present: Option<(Timestamp, Timestamp)>,
     /// Whether the last scheduled evaluation failed. Missed evaluations are not retried while it is set.
     pub(super) is_failing: bool,
+    /// Set if the last scheduled evaluation was refused; see [`Lag::Refused`](crate::outage::Lag::Refused).
+    pub(super) refusal: Option<u8>,
     /// The time from which the next attempt continues, if the pass over the missed evaluations was interrupted.
     cursor: Option<Timestamp>,
     failed_rounds: u32,

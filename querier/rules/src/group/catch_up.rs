@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     backend::Failure,
+    outage::Outage,
     reads::{Reads, Selector},
     spec::RuleSpec,
 };
@@ -41,8 +42,7 @@ pub(crate) struct CatchUp {
     /// The time of the group's first evaluation after a restart or handover. Reset to `None` once the search for
     /// evaluations missed before that time has ended.
     resumed: Arc<Mutex<Option<Timestamp>>>,
-    /// A time before the outage that preceded `resumed`, if there was one.
-    interrupted: Option<Timestamp>,
+    outage: Option<Outage>,
 }
 
 struct Recording {
@@ -95,7 +95,7 @@ impl Group {
             inputs: self.inputs.clone(),
             rules: recordings.map(recording).collect(),
             resumed: self.resumed.clone(),
-            interrupted: self.interrupted,
+            outage: self.outage,
         })
     }
 
@@ -202,7 +202,7 @@ impl CatchUp {
         }
         // Without earlier output, the group is new or its results were empty. They may not have been during an outage.
         let before_outage = |at: Timestamp| (Evidence::Name, at + (resumed - at).rem_euclid(interval));
-        let Some((best, last)) = best.or(self.interrupted.map(before_outage)) else {
+        let Some((best, last)) = best.or(self.outage.map(Outage::earliest).map(before_outage)) else {
             return Ok(());
         };
         for (rule, found) in self.rules.iter().zip(found) {
@@ -324,10 +324,14 @@ impl CatchUp {
             if let Some(count) = self.number(&expr, now).await? {
                 behind += count;
                 silent.push(selector);
+                // A series that has not moved during the group's wait has ended.
+                if let Some(outage) = self.outage.filter(|outage| outage.is_waited_out(now)) {
+                    let unmoved = count_behind(&selector.text, (before, outage.before().min(end)), now);
+                    behind -= self.number(&unmoved, now).await?.unwrap_or(0.0);
+                }
             }
         }
-        if !silent.is_empty() && attempt.rule.backlog.lock().stalled_ms(success, behind as u64, now) < STALL_TIMEOUT_MS
-        {
+        if behind > 0.0 && attempt.rule.backlog.lock().stalled_ms(success, behind as u64, now) < STALL_TIMEOUT_MS {
             return Ok(false);
         }
         for selector in silent {

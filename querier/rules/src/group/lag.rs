@@ -1,4 +1,4 @@
-//! Tells how far recording rules are behind after an outage, so that the rules which read their output can wait.
+//! Tells what the output of recording rules lacks, so that the rules which read it fail instead of taking it for absent.
 
 use super::{Group, Inputs, backlog::Backlog, rule::Rule};
 use crate::{
@@ -7,9 +7,12 @@ use crate::{
     reads::{Selector, selector_text},
     spec::RuleSpec,
 };
-use model::{matcher::Matcher, time::Timestamp};
+use model::{error::ErrorKind, matcher::Matcher, time::Timestamp};
 use std::{collections::BTreeSet, sync::Arc};
 use tracing_mutex::parkinglot::Mutex;
+
+/// The most rules through which a refusal passes. It ends one that rules which read each other would keep up for ever.
+const REFUSAL_DEPTH_MAX: u8 = 8;
 
 /// Identifies the series of a recording rule by their name and fixed labels.
 fn output_of(rule: &RuleSpec) -> String {
@@ -56,7 +59,7 @@ impl Progress {
                 (false, true) => Lag::Past,
                 (false, false) => Lag::None,
             };
-            (output.as_str(), lag)
+            (output.as_str(), backlog.refusal.map_or(lag, Lag::Refused))
         })
     }
 }
@@ -81,23 +84,39 @@ impl Group {
             .collect()
     }
 
-    /// Prepares the next evaluation after `outage`. It fails for the rules that read what `lags` lack.
-    pub(crate) fn follow(&mut self, outage: Outage, lags: Lags) {
-        (self.lags, self.interrupted) = (lags, Some(outage.earliest()));
+    /// Makes the next evaluation, which may follow an `outage`, fail for the rules that read what `lags` lack.
+    pub(crate) fn expect(&mut self, lags: Lags, outage: Option<Outage>) {
+        (self.lags, self.outage) = (lags, outage);
     }
 }
 
-/// Fails temporarily if `rule` reads recorded samples that are still to come.
-pub(super) fn check(rule: &Rule, lags: &Lags, inputs: &Inputs) -> Result<(), Failure> {
-    for selector in rule.reads.0.iter().filter(|_| !lags.is_empty()) {
+/// Returns the worst lag, with its output, among those that make the result of `rule` wrong.
+pub(super) fn worst(rule: &Rule, lags: &Lags, inputs: &Inputs) -> Option<(Lag, String)> {
+    let selectors = rule.reads.0.iter().filter(|_| !lags.is_empty());
+    let lagging = selectors.flat_map(|selector| {
         let tolerated = if selector.looks_back { Lag::None } else { Lag::Past };
-        let is_behind = |output: &String| lags.get(output).is_some_and(|lag| *lag > tolerated);
-        let mut outputs = inputs.recorded_outputs(selector).into_iter().filter(is_behind);
-        if let Some(output) = outputs.find(|output| *output != output_of(&rule.spec)) {
-            return Err(Failure::Temporary(format!(
-                "waiting for {output} to catch up after an outage"
-            )));
+        let outputs = inputs.recorded_outputs(selector).into_iter();
+        let lagging = outputs.filter_map(|output| Some((*lags.get(&output)?, output)));
+        lagging.filter(move |(lag, _)| *lag > tolerated && *lag < Lag::Refused(REFUSAL_DEPTH_MAX))
+    });
+    lagging.filter(|(_, output)| *output != output_of(&rule.spec)).max()
+}
+
+/// Returns the failure of a rule whose input `output` has `lag`.
+pub(super) fn failure((lag, output): &(Lag, String)) -> Failure {
+    match lag {
+        Lag::Refused(_) => {
+            Failure::permanent(ErrorKind::Incomplete.because(format!("the rule that records {output} fails")))
         }
+        _ => Failure::Temporary(format!("waiting for {output} to catch up after an outage")),
     }
-    Ok(())
+}
+
+/// Returns the depth of the refusal that `error` is, if it is one, for a rule whose input had `lag`.
+pub(super) fn refusal(error: Option<&Failure>, lag: Option<Lag>) -> Option<u8> {
+    let is_refusal = error.is_some_and(|error| error.is(ErrorKind::Incomplete) || error.is(ErrorKind::OnlyDownsampled));
+    is_refusal.then_some(match lag {
+        Some(Lag::Refused(depth)) => depth + 1,
+        _ => 0,
+    })
 }

@@ -1,4 +1,4 @@
-//! Holds the rules that read recorded output after an outage, until that has caught up on whichever member records it.
+//! Finds out what the recorded input of a group lacks, on whichever member records it.
 
 use super::{Ruler, wait::Wait};
 use crate::{
@@ -8,8 +8,8 @@ use crate::{
 use model::tenant::Tenant;
 use std::collections::BTreeSet;
 
-fn raise(lags: &mut Lags, name: &str, lag: Lag) {
-    let known = lags.entry(name.to_owned()).or_insert(lag);
+fn raise(lags: &mut Lags, output: &str, lag: Lag) {
+    let known = lags.entry(output.to_owned()).or_insert(lag);
     *known = lag.max(*known);
 }
 
@@ -38,35 +38,45 @@ impl Ruler {
                 (true, true) => Lag::Past,
                 (true, false) => Lag::Present,
             };
-            for (name, lag) in progress.lags(outputs) {
-                raise(&mut lags, name, if has_missed { most } else { lag.min(most) });
+            for (output, lag) in progress.lags(outputs) {
+                let lag = match lag {
+                    Lag::Refused(_) => lag,
+                    _ if has_missed => most,
+                    _ => lag.min(most),
+                };
+                raise(&mut lags, output, lag);
             }
         }
         lags
     }
 
-    /// Tells the group `id` which of its recorded input is incomplete, if an outage is recent.
-    pub(super) async fn hold_for_lags(&self, (id, tenant): (u64, &Tenant), group: &mut Group, wait: &mut Wait) {
+    /// Tells the group `id` which of its recorded input is incomplete. Only a refusal counts, unless an outage is recent.
+    pub(super) async fn find_lags(&self, (id, tenant): (u64, &Tenant), group: &mut Group, wait: &mut Wait) {
         let outage = self.outages().interrupting(self.env.clock.now());
-        let Some(outage) = outage.filter(|outage| group.has_offset() && wait.caught_up != Some(outage.ended)) else {
-            return;
-        };
+        let outage = outage.filter(|_| group.has_offset());
+        let awaited = outage.filter(|outage| wait.caught_up != Some(outage.ended));
         let outputs = group.recorded_inputs().await;
+        if outputs.is_empty() {
+            return group.expect(Lags::new(), outage);
+        }
         let mut lags = self.lags_for(Some(id), tenant, &outputs);
         if let Ingestion::Local(ring) = &self.ingestion
-            && !outputs.is_empty()
+            && (awaited.is_some() || lags.len() < outputs.len())
         {
-            for (name, lag) in ring.lags(tenant, &outputs).await.into_iter().flatten() {
-                raise(&mut lags, &name, lag);
+            for (output, lag) in ring.lags(tenant, &outputs).await.into_iter().flatten() {
+                raise(&mut lags, &output, lag);
             }
             // No member has started the group that records such an output.
             for output in outputs {
                 lags.entry(output).or_insert(Lag::Present);
             }
         }
-        if lags.values().all(|lag| *lag == Lag::None) {
-            wait.caught_up = Some(outage.ended);
+        let is_behind = |lag: &Lag| matches!(lag, Lag::Past | Lag::Present);
+        match awaited {
+            Some(outage) if !lags.values().any(is_behind) => wait.caught_up = Some(outage.ended),
+            Some(_) => {}
+            None => lags.retain(|_, lag| !is_behind(lag)),
         }
-        group.follow(outage, lags);
+        group.expect(lags, outage);
     }
 }

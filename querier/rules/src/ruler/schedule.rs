@@ -66,7 +66,7 @@ impl Ruler {
                 () = may_evaluate => {
                     let keep_alive = group.keep_alerts_alive();
                     let evaluate = async {
-                        self.hold_for_lags((task.id, &task.tenant), &mut group, &mut wait).await;
+                        self.find_lags((task.id, &task.tenant), &mut group, &mut wait).await;
                         let _slot = self.slots.enter(&task.tenant).await;
                         let count = self.pause_count();
                         if std::mem::replace(&mut pauses, count) < count {

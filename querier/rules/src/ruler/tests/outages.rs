@@ -272,7 +272,7 @@ async fn rule_that_reads_a_range_of_recorded_output_waits_until_that_has_caught_
 
 #[tokio::test(start_paused = true)]
 async fn readers_of_a_group_that_waits_for_an_ended_series_do_not_see_its_gap() {
-    let source = ", {record: slow, expr: 'sum(jobs{sender=\"0\"}) or sum(once)'}";
+    let source = ", {record: slow, expr: 'sum(jobs)'}";
     // The two groups read each other.
     let others = ", {name: h, interval: 5s, query_offset: 30s, rules: [\
                   {record: counted, expr: 'count_over_time(slow[30s])'}, \
@@ -284,14 +284,18 @@ async fn readers_of_a_group_that_waits_for_an_ended_series_do_not_see_its_gap() 
         others,
     )
     .await;
-    let once = float(Labels::new([("__name__", "once")]).unwrap(), 290_000, 1.0);
+    let once = float(
+        Labels::new([("__name__", "jobs"), ("sender", "ended")]).unwrap(),
+        290_000,
+        1.0,
+    );
     node.site.storage.write(&tenant(), &[once]).await.unwrap();
     node.restart_after(10).await;
-    node.run(560, &[0, 1]).await;
+    node.run(190, &[0, 1]).await;
     node.assert_right().await;
     let (site, end) = (&node.site, node.site.time.now() - 40_000);
-    assert_eq!(site.value("count_over_time(counted[600s])", end).await, Some(120.0));
-    assert_eq!(site.value("min_over_time(counted[600s])", end).await, Some(6.0));
+    assert_eq!(site.value("count_over_time(counted[300s])", end).await, Some(60.0));
+    assert_eq!(site.value("min_over_time(counted[300s])", end).await, Some(6.0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -325,4 +329,26 @@ async fn group_whose_output_was_empty_catches_up_and_names_that_read_each_other_
     assert_eq!(site.value("count_over_time(sparse[1h])", end).await, Some(4.0));
     assert_eq!(site.value("count_over_time(x{w='long'}[200s])", end).await, Some(40.0));
     assert_eq!(site.value("min_over_time(x{w='long'}[200s])", end).await, Some(6.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn alert_keeps_firing_while_a_rule_behind_it_is_refused() {
+    let others = ", {name: h, interval: 5s, rules: [{record: doubled, expr: 2 * total}]}, \
+                  {name: i, interval: 5s, rules: [{alert: High, expr: doubled > 0}]}";
+    let mut node = Node::with("30s", false, ", {record: total, expr: max(jobs)}", others).await;
+    let site = node.site.clone();
+    let is_resolved = || {
+        let sent = site.sent.lock();
+        let mut own = sent
+            .iter()
+            .filter(|alert| alert.labels.get("alertname") == Some("High"));
+        own.next_back().unwrap().ends_at <= site.time.now()
+    };
+    site.disturb(|expr, _| (expr == "max(jobs)").then_some(Fault::Refuse));
+    node.run(900, &[0, 1]).await;
+    assert!(!is_resolved());
+    assert_eq!(site.value("doubled", site.time.now()).await, None);
+    site.disturb(|_, _| None);
+    node.run(60, &[0, 1]).await;
+    assert!(site.value("doubled", site.time.now()).await.is_some());
 }

@@ -21,9 +21,10 @@ pub(crate) struct History {
     /// Identifies the version of the ring that the disk's node last knew.
     #[serde(default)]
     pub(crate) ring: Option<u64>,
-    /// The time up to which the disk may have samples of series that a later version of the ring places elsewhere.
+    /// The first and the last time at which the disk may have samples of series that a later version of the ring
+    /// places elsewhere.
     #[serde(default)]
-    pub(crate) moved_until: Option<Timestamp>,
+    pub(crate) moved: Option<(Timestamp, Timestamp)>,
 }
 
 impl History {
@@ -44,15 +45,18 @@ impl History {
             zone: zone.to_owned(),
             zoned_since: is_zoned.then(|| unchanged.unwrap_or_else(from_now)),
             ring: before.and_then(|before| before.ring),
-            moved_until: before.and_then(|before| before.moved_until),
+            moved: before.and_then(|before| before.moved),
             ..Self::default()
         }
     }
 
-    /// Returns this history under the version `ring`.
-    pub(crate) fn in_ring(mut self, ring: u64, has_samples: bool, now: Timestamp) -> Self {
-        if self.ring.replace(ring).is_some_and(|before| before != ring) && has_samples {
-            self.moved_until = Some(now.saturating_add(SETTLE_MS));
+    /// Returns this history under the version `ring`. `oldest` is the time from which the disk's samples may not be
+    /// uploaded yet, if it has any.
+    pub(crate) fn in_ring(mut self, ring: u64, oldest: Option<Timestamp>, now: Timestamp) -> Self {
+        if self.ring.replace(ring).is_some_and(|before| before != ring)
+            && let Some(oldest) = oldest
+        {
+            self.moved = Some((oldest, now.saturating_add(SETTLE_MS)));
         }
         self
     }

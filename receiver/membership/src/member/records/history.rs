@@ -9,7 +9,10 @@ use super::{
 };
 use crate::member::Membership;
 use cluster::document::{CLOCK_MARGIN_MS, Document};
-use model::{tenant::Tenant, time::Timestamp};
+use model::{
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
 use querier::fanout::Zone;
 use receiver::ring::Placement;
 use std::collections::BTreeMap;
@@ -123,19 +126,18 @@ impl Membership {
         let (zone, now) = (zone.map_or("", |zone| zone), self.env.clock.now());
         let ring =
             placement.epoch() ^ self.file.hash().cast_unsigned() ^ ((placement.replication_factor() as u64) << 56);
+        let oldest = newest.map(|_| self.ingester.uploaded_until().unwrap_or(Timestamp::MIN));
         History {
             replica: self.ingester.replica().to_owned(),
-            ..History::next(before.as_ref(), zone, is_zoned, newest, now).in_ring(ring, newest.is_some(), now)
+            ..History::next(before.as_ref(), zone, is_zoned, newest, now).in_ring(ring, oldest, now)
         }
     }
 
-    /// Returns the time up to which samples may be only on members that no longer own their series, if there is one.
-    pub fn moved_until(&self) -> Option<Timestamp> {
-        let disks = self.gossip.disks.read();
-        let times = (disks.records.values()).filter_map(|disk| disk.history.as_ref()?.moved_until);
-        times
-            .max()
-            .filter(|until| self.env.clock.now() - until < UPLOADED_WITHIN_MS)
+    /// Returns whether samples in `range` may be only on members that no longer own their series.
+    pub fn may_have_moved(&self, range: TimeRange) -> bool {
+        let (disks, now) = (self.gossip.disks.read(), self.env.clock.now());
+        let mut moved = (disks.records.values()).filter_map(|disk| disk.history.as_ref()?.moved);
+        moved.any(|(since, until)| now - until < UPLOADED_WITHIN_MS && range.overlaps(TimeRange::new(since, until)))
     }
 
     /// Returns the members' zones by address, omitting members whose samples are not known to be replicated across
