@@ -42,8 +42,8 @@ const REJECTED_AT: Timestamp = Timestamp::MAX;
 /// Returns a reader of the ring, if its other members may have samples of a tenant's series here in a time range.
 pub(super) type FormerOwners = dyn Fn(&Tenant, TimeRange) -> Option<Arc<dyn Select>> + Send + Sync;
 
-/// Limits the time that requests of live senders spend reading from the ring. Such reads cost far more than the writes, and a
-/// ring often grows just because it has a backlog.
+/// Limits the time that writes spend reading from the ring. Such reads cost far more than the writes, and a ring often
+/// grows just because it has a backlog.
 #[derive(Default)]
 pub(super) struct RingBudget {
     /// The monotonic time at which the budget is full again.
@@ -119,14 +119,10 @@ impl Ingester {
         if old.is_empty() {
             return Ok(None);
         }
-        // Only backfill waits for other sources. A live sender would retry the request, and hold back all its later samples.
-        let (is_live, began) = (
-            newest >= now.saturating_sub(BLOCK_RANGE_MS),
-            self.core.env.clock.monotonic(),
-        );
-        let former_owners = (self.former_owners.get()).filter(|_| !is_live || self.ring_budget.lock().is_left(began));
+        let began = self.core.env.clock.monotonic();
+        let former_owners = (self.former_owners.get()).filter(|_| self.ring_budget.lock().is_left(began));
         let ring = former_owners.and_then(|of| of(&batch.tenant, old));
-        let is_budgeted = is_live && ring.is_some();
+        let is_budgeted = ring.is_some();
         if ring.is_none() {
             old.max = old.max.min(now.saturating_sub(OLD_MS));
         }
@@ -140,6 +136,8 @@ impl Ingester {
         if is_budgeted {
             self.ring_budget.lock().spend(began, self.core.env.clock.monotonic());
         }
+        // Only backfill waits for other sources. A live sender would retry the request, and hold back all its later samples.
+        let is_live = newest >= now.saturating_sub(BLOCK_RANGE_MS);
         match compared.unwrap_or_else(|| Err("the read takes too long".to_owned())) {
             Err(reason) if !is_live => Err(format!("cannot compare old samples with the stored ones: {reason}")),
             _ => Ok((!samples.is_empty()).then(|| Conflicting::new(batch, samples))),
