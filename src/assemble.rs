@@ -114,6 +114,16 @@ impl Assembly {
         }
     }
 
+    /// Cuts the head and waits until its blocks are in the bucket.
+    pub(crate) async fn upload_head(&self) -> anyhow::Result<()> {
+        if let Some(ingester) = &self.ingester {
+            anyhow::ensure!(ingester.is_ready(), "the write-ahead log is not replayed yet");
+            let blocks = ingester.cut_now().await?.len();
+            tracing::info!(blocks, "uploaded the head");
+        }
+        Ok(())
+    }
+
     /// Shuts down ring membership and the ingester. Call it after the last request has ended. It is quick because
     /// nothing is uploaded; killing the process instead loses no acknowledged sample.
     pub async fn shutdown(&self) {

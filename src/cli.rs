@@ -5,6 +5,7 @@ mod systemd;
 mod arguments;
 #[cfg(test)]
 mod docs_tests;
+mod embedded;
 mod lineage;
 mod listen;
 mod sidecar;
@@ -13,7 +14,7 @@ mod service;
 mod stateless;
 
 use crate::{
-    assemble, budget, env, memory,
+    assemble, budget, data_format, env, memory,
     ops::{banner, traces},
     server,
     settings::{self, Settings, ring::CAPNPROTO_PORT},
@@ -336,6 +337,10 @@ async fn run_server(role: Role, mut settings: Settings, env: Env) -> anyhow::Res
         membership::member::require_full_hashrings(&settings.ring(), &env)?;
     }
     assemble::check_releases(role, &settings, &env).await?;
+    if role.ingests() && bucket.is_none() {
+        data_format::check(&*env.fs, &settings.data_dir)?;
+        embedded::check(&settings, &env).await?;
+    }
     let listener = listen(&settings, settings.http_address, "--http.address")?;
     let rpc_listener = listen(&settings, settings.grpc_address, "--grpc.address")?;
     let address = listener.local_addr().context("read the listening address")?;
@@ -380,7 +385,13 @@ async fn run_server(role: Role, mut settings: Settings, env: Env) -> anyhow::Res
         systemd::ready();
     });
     tokio::join!(main, futures::future::OptionFuture::from(writes), notify);
+    // Thanos's receivers upload when they stop, so their pods may be scaled away or have no persistent volume.
+    let uploads = role == Role::Receive && settings.is_thanos() && settings.has_bucket();
+    let uploaded = futures::future::OptionFuture::from(uploads.then(|| assembly.upload_head())).await;
     assembly.shutdown().await;
+    uploaded
+        .transpose()
+        .context("upload the head; its samples stay in the data directory for the next start")?;
     tracing::info!("stopped");
     Ok(ExitCode::SUCCESS)
 }

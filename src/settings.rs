@@ -152,6 +152,10 @@ pub struct Settings {
     )]
     pub objstore_config_file: Option<PathBuf>,
 
+    /// Start with a configured bucket although the embedded one has history that was not copied to it
+    #[arg(long = "objstore.leave-embedded", env = "NARTHEX_OBJSTORE_LEAVE_EMBEDDED", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
+    pub objstore_leave_embedded: bool,
+
     /// The same YAML inline
     #[arg(
         long = "objstore.config",

@@ -13,7 +13,7 @@ use crate::{
         views::nodes::Nodes,
     },
     server::{Front, auth::Web, tenancy},
-    settings::{CompactSettings, Settings, is_compactor_flag},
+    settings::{Settings, is_compactor_flag},
 };
 use anyhow::ensure;
 use axum::{Router, routing::get};
@@ -99,7 +99,6 @@ pub fn assemble_compactor(
     web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(unless_backup(store), env.clock.clone(), &mut registry);
     let compactor = settings.compactor(env)?;
-    CompactSettings::warn_if_minutes(&compactor.retention);
     announce_retention(&compactor, &store, env, stop);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
     let peers = Peers {

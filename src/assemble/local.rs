@@ -4,7 +4,7 @@ use super::{Build, labels, translate};
 use crate::{
     backup_guard::unless_backup,
     data_format,
-    settings::{Settings, bucket, compact::CompactSettings},
+    settings::{Settings, bucket},
 };
 use anyhow::{Context, anyhow};
 use config::Role;
@@ -157,7 +157,6 @@ fn ingester_parts(
         None => role == Role::Receive || names_ring || settings.cluster_replication_factor > 1,
     };
     let retention = settings.compact.retention(env)?;
-    CompactSettings::warn_if_minutes(&retention);
     let periods = retention.clone();
     let of_exemplars = move |id: &Tenant| Some(periods.exemplar_period(id.as_str())).filter(|age| !age.is_zero());
     gateway.set_exemplar_retention(of_exemplars.clone());

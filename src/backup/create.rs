@@ -176,13 +176,13 @@ impl<'a> Backup<'a> {
         bail!("the source bucket kept changing during {ROUNDS_MAX} attempts; repeat the backup, which resumes")
     }
 
-    /// Records the blocks that the source lacks, so that a restored bucket warns of them too.
+    /// Records the blocks that the source lacks, so that a restored bucket reports them too.
     async fn note_vanished(&mut self) -> Result<()> {
         for meta in vanished_blocks(self.source, self.env.clock.now()).await? {
             let id = meta.ulid;
             if !self.manifest.blocks.contains_key(&id) {
-                // A lifecycle rule may have removed the block on purpose, so the backup still counts as complete.
-                tracing::warn!("block {id} is missing from the source; `tools bucket verify` names the remedies");
+                let remedies = "`tools bucket verify` names the remedies";
+                (self.manifest.problems).push(format!("block {id} is missing from the source; {remedies}"));
                 self.manifest.missing.push(meta);
             }
         }

@@ -1,10 +1,11 @@
 //! The small objects that belong to a backup besides the blocks: rule groups, deletion requests and marks.
 
-use super::copy::delete;
+use super::copy::{delete, get_optional, put};
 use anyhow::{Context, Result};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectStore, path::Path};
+use std::collections::BTreeMap;
 use storage::bucket::{
     BlockListing, DELETIONS_DIR, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_object,
 };
@@ -55,6 +56,33 @@ impl Kind {
 pub(crate) async fn list(store: &dyn ObjectStore, dir: &str) -> Result<Vec<Path>> {
     let paths = store.list(Some(&dir.into())).map_ok(|object| object.location);
     paths.try_collect().await.with_context(|| format!("list {dir}"))
+}
+
+/// Returns the objects of the rule store that `target` lacks, or has in an older version.
+pub(crate) async fn uncopied_rules(source: &dyn ObjectStore, target: &dyn ObjectStore) -> Result<Vec<Path>> {
+    let times = async |store: &dyn ObjectStore| {
+        let objects = store.list(Some(&RULES_DIR.into()));
+        let times = objects.map_ok(|object| (object.location, object.last_modified));
+        (times.try_collect::<BTreeMap<_, _>>().await).with_context(|| format!("list {RULES_DIR}"))
+    };
+    let (own, copies) = (times(source).await?, times(target).await?);
+    let uncopied = own
+        .into_iter()
+        .filter(|(path, time)| copies.get(path).is_none_or(|copied| copied < time));
+    Ok(uncopied.map(|(path, _)| path).collect())
+}
+
+/// Copies the objects of [`uncopied_rules`].
+pub(crate) async fn copy_rules(source: &dyn ObjectStore, target: &dyn ObjectStore) -> Result<()> {
+    let mut paths = uncopied_rules(source, target).await?;
+    // The store's own objects announce a change, so they follow the groups.
+    paths.sort_by_key(|path| Kind::of(path.as_ref()) == Some(Kind::RuleStore));
+    for path in paths {
+        if let Some(content) = get_optional(source, &path).await? {
+            put(target, &path, content).await?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) async fn delete_all(store: &dyn ObjectStore, paths: Vec<Path>) -> Result<()> {

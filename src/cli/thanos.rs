@@ -299,7 +299,13 @@ fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
     let (http, grpc) = (("http.address", "0.0.0.0:10902"), ("grpc.address", "0.0.0.0:10901"));
     let cache = std::env::temp_dir().join(format!("narthex-bucket-web-{}", std::process::id()));
     let defaults = match name {
-        "receive" => vec![http, grpc, ("remote-write.address", "0.0.0.0:19291")],
+        // Thanos's receivers serve only metrics and probes on their HTTP port, so operators leave it unguarded.
+        "receive" => vec![
+            http,
+            grpc,
+            ("remote-write.address", "0.0.0.0:19291"),
+            ("http.data-api", "false"),
+        ],
         "query" | "store" | "rule" | "sidecar" => vec![http, grpc],
         "compact" => vec![http],
         "query-frontend" => vec![http, ("query-frontend.downstream-url", "http://localhost:9090")],

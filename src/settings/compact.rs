@@ -179,7 +179,18 @@ pub(crate) fn is_compactor_flag(flag: &str) -> bool {
 fn period(text: &str) -> Result<Duration, String> {
     match text.parse::<f64>() {
         Ok(number) if number != 0.0 => Err(format!("a retention period needs a unit, such as {text}d")),
-        _ => duration(text),
+        _ => match text
+            .strip_suffix('m')
+            .and_then(|count| count.parse::<u32>().ok())
+            .map(u64::from)
+        {
+            Some(count @ 1..) => Err(format!(
+                "m means minutes: write {}d for {count} months, or {}s for {count} minutes",
+                count * 30,
+                count * 60
+            )),
+            _ => duration(text),
+        },
     }
 }
 
@@ -189,35 +200,6 @@ fn size(text: &str) -> Result<u64, String> {
         1..0x10_0000 => Err("the least retention by size is 1MiB; give a unit, as in 80GiB".to_owned()),
         bytes => Ok(bytes),
     }
-}
-
-/// Returns the parts of the policy whose shortest period is so short that minutes were probably meant as months, with
-/// that period.
-fn short_periods(retention: &Retention) -> Vec<(String, Duration)> {
-    let shortest = |periods: &Periods| {
-        let all = [periods.raw, periods.five_minutes, periods.one_hour].into_iter();
-        all.filter(|period| !period.is_zero()).min().unwrap_or(Duration::MAX)
-    };
-    let mut all = vec![("this bucket".to_owned(), shortest(&retention.default))];
-    all.extend(
-        retention
-            .tenants
-            .iter()
-            .map(|(id, periods)| (format!("tenant {id}"), shortest(periods))),
-    );
-    all.extend(
-        (1..)
-            .zip(&retention.series)
-            .map(|(number, rule)| (format!("series rule {number}"), rule.period)),
-    );
-    let of_tenants = retention
-        .tenant_exemplars
-        .iter()
-        .map(|(id, period)| (format!("the exemplars of tenant {id}"), *period));
-    let exemplars = of_tenants.chain([("exemplars".to_owned(), retention.exemplars)]);
-    all.extend(exemplars.filter(|(_, period)| !period.is_zero()));
-    all.retain(|(_, period)| *period <= Duration::from_secs(120 * 60));
-    all
 }
 
 /// A policy in a few words. Different policies have different descriptions.
@@ -265,18 +247,6 @@ fn replica_label(name: &str) -> Result<String, String> {
 }
 
 impl CompactSettings {
-    /// Warns about retention periods of minutes, which were probably meant to be months.
-    pub(crate) fn warn_if_minutes(retention: &Retention) {
-        for (subject, period) in short_periods(retention) {
-            let minutes = period.as_secs().div_ceil(60);
-            tracing::warn!(
-                "RETENTION IS ONLY {minutes} MINUTES for {subject}: all older samples are deleted. The unit m means minutes; \
-             for {minutes} months write {}d. Correcting it within --delete-delay brings the blocks back",
-                minutes * 30
-            );
-        }
-    }
-
     /// The retention policy of the flags and the rules.
     pub(crate) fn retention(&self, env: &Env) -> anyhow::Result<Retention> {
         let mut retention = Retention {
@@ -411,13 +381,12 @@ mod tests {
     }
 
     #[test]
-    fn retention_periods_of_a_few_minutes_are_flagged_as_too_short() {
-        let retention = parse("tenants: {a: {1h: 6m}, b: {raw: 0, 5m: 3h}}\nseries: [{selector: up, retention: 18m}]");
-        let minutes = |subject: &str, minutes: u64| (subject.to_owned(), Duration::from_secs(minutes * 60));
-        assert_eq!(
-            short_periods(&retention.unwrap()),
-            [minutes("tenant a", 6), minutes("series rule 1", 18)]
-        );
+    fn retention_in_minutes_alone_is_refused() {
+        let error = parse("tenants: {a: {1h: 6m}}").unwrap_err();
+        assert!(format!("{error:#}").contains("180d"), "{error:#}");
+        for (text, seconds) in [("0m", 0), ("360s", 360), ("1h30m", 5400)] {
+            assert_eq!(period(text), Ok(Duration::from_secs(seconds)));
+        }
     }
 
     #[test]

@@ -37,6 +37,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
     match name {
         // These flags also affect the StoreAPI, which every role serves.
         "query.partial-response" | "query.replica-label" => None,
+        "objstore.leave-embedded" => (!role.ingests()).then_some("this role has no embedded bucket"),
         "cluster.advertise" if matches!(role, Role::Store | Role::Query) => None,
         _ if super::frontend::is_proxy_flag(name) => Some("only `narthex query-frontend` has a downstream"),
         _ if is_compactor_flag(name) && !role.ingests() => Some("this role runs no compactor"),

@@ -4,7 +4,7 @@ use super::{bucket::TempDir, exit_code};
 use crate::{
     backup_guard::unless_backup,
     ops::banner::say,
-    settings::{CompactSettings, Settings, bucket, is_compactor_flag},
+    settings::{Settings, bucket, is_compactor_flag},
 };
 use clap::Args;
 use model::env::Env;
@@ -106,7 +106,6 @@ impl Pass {
         {
             tracing::warn!("--{flag} has no effect without --wait; `narthex tools bucket verify --deep` verifies once");
         }
-        CompactSettings::warn_if_minutes(&settings.retention);
         let store = unless_backup(self.open_bucket(env)?.store);
         let mut compactor = Compactor::new(env.clone(), store.clone(), settings, &mut Registry::default());
         if self.dry_run {

@@ -105,12 +105,15 @@ impl Replicate {
         lost.retain(|meta| self.id.is_empty() && self.selects(meta, &selector) && !present.holds(meta));
         expect_blocks(&*target, &Vec::from_iter(&lost), now).await?;
         for meta in &lost {
-            tracing::warn!(
-                "block {} is missing from the source; `tools bucket verify` names the remedies",
+            say(format_args!(
+                "{}: it is missing from the source; `tools bucket verify` names the remedies",
                 meta.ulid
-            );
+            ));
         }
-        let (mut copied, mut failed) = (0, 0);
+        if self.matcher.is_none() && self.id.is_empty() {
+            objects::copy_rules(&*source, &*target).await?;
+        }
+        let (mut copied, mut failed) = (0, lost.len());
         for block in blocks {
             let id = block.listing.ulid;
             let copy = async {

@@ -53,10 +53,13 @@ fn receivers_are_ready_with_an_empty_hashring_and_accept_writes_once_listed() ->
     let (file, nodes) = (dir.path().join("hashrings.json"), [receive()?, receive()?]);
     std::fs::write(&file, r#"[{"hashring": "default", "endpoints": null}]"#)?;
     let start = |(launch, grpc, _): &(Launch, String, TempDir)| {
-        (launch.clone().with("--receive.replication-factor=3"))
-            .with(&format!("--receive.hashrings-file={}", file.display()))
-            .with(&format!("--receive.local-endpoint={grpc}"))
-            .start()
+        (launch
+            .clone()
+            .with("--receive.replication-factor=3")
+            .with("--http.data-api"))
+        .with(&format!("--receive.hashrings-file={}", file.display()))
+        .with(&format!("--receive.local-endpoint={grpc}"))
+        .start()
     };
     let first = start(&nodes[0])?;
     assert_eq!(push(&first, "early")?, 503);
@@ -94,7 +97,7 @@ fn a_router_and_a_store_run_without_a_writable_directory() -> Result<()> {
     router
         .environment
         .push(("NARTHEX_DATA_DIR".to_owned(), UNWRITABLE.to_owned()));
-    let router = router.start()?;
+    let router = router.with("--http.data-api").start()?;
     eventually(|| {
         ensure!(push(&router, "routed")? == 204);
         Ok(())
@@ -362,4 +365,18 @@ fn rules_check_fails_for_a_bad_rule_and_for_a_pattern_without_files() -> Result<
         assert_eq!(check(dir.path(), patterns)?, Some(code), "{patterns:?}");
     }
     Ok(())
+}
+
+#[test]
+fn receiver_serves_no_samples_on_its_metrics_port_and_uploads_its_head_when_it_stops() -> Result<()> {
+    let ((launch, _, _dir), (_bucket_dir, bucket)) = (receive()?, bucket()?);
+    let server = launch.with(&bucket).start()?;
+    assert_eq!(push(&server, "last")?, 204);
+    assert_eq!(server.api().get("/api/v1/query?query=last")?.status, 404);
+    ensure!(server.terminate(TIMEOUT)?.success());
+    let reader = Node::narthex(Some("query"))?.start(&[&bucket])?;
+    eventually(|| {
+        ensure!(names(&reader.launch)?.0 == "last");
+        Ok(())
+    })
 }

@@ -304,11 +304,14 @@ fn destructive_bucket_tools_show_their_effect_first_and_can_be_undone() -> Resul
         "{impact}"
     );
 
-    let output = site.command("compact --retention=6m --dry-run", &flags)?.output()?;
+    assert!(
+        site.run("compact --retention=6m", &flags)
+            .is_err_and(|error| error.to_string().contains("write 180d"))
+    );
+    let output = site.command("compact --retention=360s --dry-run", &flags)?.output()?;
     assert!(String::from_utf8_lossy(&output.stdout).contains("counts once for each block"));
-    assert!(String::from_utf8(output.stderr)?.contains("ONLY 6 MINUTES"));
     assert!(String::from_utf8(output.stdout)?.contains("in total at resolution raw: 1200 samples of 5 series"));
-    assert!(site.run("compact --retention=6m", &flags)?.contains("1 expired"));
+    assert!(site.run("compact --retention=360s", &flags)?.contains("1 expired"));
     assert!(site.run("compact --retention=180d", &flags)?.contains("1 restored"));
 
     std::fs::remove_dir_all(site.bucket().join(merged))?;

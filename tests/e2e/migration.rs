@@ -23,7 +23,8 @@ const CURL: &str = "/usr/bin/curl";
 
 /// `narthex receive` with Thanos's flags.
 fn receive(dir: &Path, tsdb: &Path) -> Result<Launch> {
-    let mut launch = Launch::thanos_receive(&loadtest::harness::process::narthex_binary()?, dir)?;
+    let mut launch =
+        Launch::thanos_receive(&loadtest::harness::process::narthex_binary()?, dir)?.with("--http.data-api");
     launch.arguments[1] = format!("--tsdb.path={}", tsdb.display());
     Ok(launch)
 }

@@ -1,9 +1,10 @@
 //! The sled database that stores a member's Raft log, vote and ring document.
 //!
 //! sled does its own file I/O, so this is the only local state that bypasses `model::env::Fs` and its fault injection.
-//! This module works around four behaviours of sled:
+//! This module works around five behaviours of sled:
 //!
 //! - `flush` writes to the kernel but does not make the data durable, so each flush is followed by an `fdatasync`.
+//! - A large page goes into a file of its own under `blobs`, which sled never syncs, so each flush syncs the new ones.
 //! - A damaged snapshot file (`snap.*`, only an optimisation) prevents opening, so it is quarantined and the log
 //!   replayed.
 //! - sled flushes on a background timer, which is disabled.
@@ -11,11 +12,13 @@
 
 use model::error::peer_text::Foreign;
 use std::{
+    collections::BTreeSet,
     io,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Size of the page cache. The whole database fits unless the ring document is very large.
 const CACHE_BYTES: u64 = 16 << 20;
@@ -82,6 +85,8 @@ pub(crate) struct Disk {
     pub(crate) state: sled::Tree,
     /// A second handle to sled's data file, used for `fdatasync`.
     file: std::fs::File,
+    /// The files of large pages that are durable. sled writes each once.
+    synced_blobs: Mutex<BTreeSet<PathBuf>>,
     database: sled::Db,
 }
 
@@ -110,6 +115,7 @@ impl Disk {
             log,
             state,
             file,
+            synced_blobs: Mutex::default(),
             database,
         };
         disk.check_format()?;
@@ -137,8 +143,28 @@ impl Disk {
     /// Makes everything written so far durable.
     pub(crate) fn sync(&self) -> Result<(), DiskError> {
         self.database.flush().map_err(|error| self.error("flush", error))?;
+        let blobs = self.path.join("blobs");
+        (self.sync_blobs(&blobs)).map_err(|error| DiskError::io("sync", &blobs, error))?;
         let failed = |error| DiskError::io("sync", &self.path.join("db"), error);
         self.file.sync_data().map_err(failed)
+    }
+
+    fn sync_blobs(&self, dir: &Path) -> io::Result<()> {
+        let mut synced = self.synced_blobs.lock();
+        let present = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
+        let present = present.collect::<io::Result<BTreeSet<_>>>()?;
+        for path in present.difference(&synced) {
+            match open_file(path) {
+                // sled has replaced the page meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                file => file?.sync_data()?,
+            }
+        }
+        if !present.is_subset(&synced) {
+            open_file(dir)?.sync_all()?;
+        }
+        *synced = present;
+        Ok(())
     }
 
     pub(crate) fn error(&self, verb: &'static str, error: sled::Error) -> DiskError {
@@ -329,5 +355,14 @@ mod tests {
                 .to_string()
                 .contains("a format that cannot be read: 2")
         );
+    }
+
+    #[test]
+    fn sync_covers_the_files_of_large_pages() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::open(dir.path()).unwrap();
+        disk.state.insert("large", vec![1; 1 << 20]).unwrap();
+        disk.sync().unwrap();
+        assert!(!disk.synced_blobs.lock().is_empty());
     }
 }

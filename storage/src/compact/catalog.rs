@@ -339,6 +339,16 @@ impl Catalog {
         cutoff.map_or(periods, |end| periods.at_most(age(end)))
     }
 
+    /// Estimates how much history the retention by size holds, in milliseconds, if there is such a retention.
+    pub(super) fn time_that_fits(&self, settings: &CompactorSettings) -> Option<i64> {
+        let bytes_max = Some(settings.retention.bytes_max).filter(|bytes| *bytes > 0)?;
+        let live = || self.described().filter(|(stored, _)| stored.cause().is_none());
+        let bytes: u64 = live().map(|(stored, _)| stored.bytes()).sum();
+        let span =
+            (live().map(|(_, meta)| meta.max_time).max()?).saturating_sub(live().map(|(_, meta)| meta.min_time).min()?);
+        Some((span as f64 * bytes_max as f64 / bytes.max(1) as f64) as i64)
+    }
+
     /// Computes the cutoff for the retention by size. It counts the blocks that would stay without a size limit, even
     /// if they are already marked as expired. The blocks that end last always stay.
     fn find_size_cutoff(&self, settings: &CompactorSettings) -> Option<Timestamp> {

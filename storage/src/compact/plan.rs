@@ -59,6 +59,8 @@ pub(super) struct Policy {
     pub(super) downsample: bool,
     /// The largest total size of a merge's inputs.
     pub(super) bytes_max: u64,
+    /// The longest time range into which blocks are merged, because of a retention by size.
+    pub(super) range_max: i64,
     /// The format of the blocks whose 2-day range is over.
     pub(super) format: BlockFormat,
     /// Whether to plan converting existing blocks to `format`.

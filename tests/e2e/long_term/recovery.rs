@@ -2,7 +2,7 @@
 
 use super::{
     backup::{NO_DELAYS, assert_fails, cancel, delete, expect_count, upload_four_blocks},
-    site::{Site, damage, get, output_of, write},
+    site::{Site, damage, get, output_of, post, write},
 };
 use crate::{compaction::history, equivalence::deployment::cut};
 use anyhow::{Context, Result, ensure};
@@ -394,7 +394,7 @@ fn a_read_only_reader_that_is_named_confirms_a_deletion_or_causes_a_warning() ->
 }
 
 #[test]
-fn a_gap_in_the_source_warns_in_a_restored_bucket_and_in_a_replica() -> Result<()> {
+fn a_gap_in_the_source_fails_a_backup_and_a_replication_and_queries_of_their_copies() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups, restored, replica] = sites(dir.path());
     let to = backups.flag("objstore-backup");
@@ -408,18 +408,23 @@ fn a_gap_in_the_source_warns_in_a_restored_bucket_and_in_a_replica() -> Result<(
         &site.run("tools backup --bucket-only", &[&to])?["backup ".len()..][..26]
     );
     std::fs::remove_dir_all(&site.live_blocks()?[0].0)?;
-    assert!(
-        site.run("tools backup --bucket-only", &[&to])?
-            .contains("is missing from the source")
+    assert_fails(
+        site.run("tools backup --bucket-only", &[&to]),
+        "is missing from the source",
     );
-    assert!(
-        restored
-            .run("tools restore", &[&to])?
-            .contains("the backup lacks block")
+    let listed = site.run("tools restore --list", &[&to])?;
+    let incomplete = listed
+        .lines()
+        .find(|line| line.contains("incomplete"))
+        .context("no incomplete backup")?;
+    let id = incomplete.split(' ').find(|word| word.len() == 26).context("no ID")?;
+    assert_fails(
+        restored.run("tools restore", &[&to, &format!("--backup={id}")]),
+        "the backup lacks block",
     );
-    assert!(
-        site.run("tools bucket replicate", &[&replica.flag("objstore-to")])?
-            .contains("is missing from the source")
+    assert_fails(
+        site.run("tools bucket replicate", &[&replica.flag("objstore-to")]),
+        "is missing from the source",
     );
     for copy in [restored, replica] {
         let node = copy.launch()?.start()?;
@@ -517,4 +522,42 @@ fn a_copy_that_the_backup_has_lost_warns_until_an_older_backup_brings_its_inputs
     assert_fails(target.run("tools bucket verify", &[]), "vanished with samples");
     target.run("tools restore", &[&to, &older])?;
     target.run("tools bucket verify", &[]).map(drop)
+}
+
+#[test]
+fn first_start_with_a_bucket_is_refused_until_the_embedded_history_is_copied_or_left() -> Result<()> {
+    for is_copied in [true, false] {
+        let dir = tempfile::tempdir()?;
+        let [target] = sites(dir.path());
+        let embedded = Launch::narthex(dir.path())?
+            .with("--web.enable-admin-api")
+            .with("--rule.enable-api");
+        let node = embedded.start()?;
+        write(&node, "main", "m", &[(now_ms() - 3_600_000, 1.0)])?;
+        let group = "{name: moved, rules: [{record: r, expr: m}]}";
+        post(&node, "main", "/config/v1/rules/n", "application/yaml", group)?;
+        cut(&node)?;
+        node.kill()?;
+
+        let configured = embedded.clone().with(&target.flag("objstore"));
+        let refusal = format!("{:#}", configured.start().err().context("the node has started")?);
+        ensure!(refusal.contains("tools bucket replicate"), "{refusal}");
+        let node = if is_copied {
+            let data = format!("--data.dir={}", embedded.data.display());
+            let mut copy = Command::new(narthex_binary()?);
+            copy.args(["tools", "bucket", "replicate", &data, &target.flag("objstore-to")]);
+            ensure!(copy.output()?.status.success());
+            let node = configured.start()?;
+            eventually(|| {
+                ensure!(get(&node, "main", "rules")?.to_string().contains("moved"));
+                Ok(())
+            })?;
+            node
+        } else {
+            configured.clone().with("--objstore.leave-embedded").start()?
+        };
+        node.kill()?;
+        configured.start()?;
+    }
+    Ok(())
 }

@@ -223,7 +223,7 @@ impl<'a> Planner<'a> {
     fn longest_range(&self, resolution: i64) -> i64 {
         let mut allowed = RANGES
             .into_iter()
-            .filter(|length| *length <= self.half_retention(resolution));
+            .filter(|length| *length <= self.half_retention(resolution).min(self.policy.range_max));
         allowed.next_back().unwrap_or(RANGES[0])
     }
 

@@ -38,6 +38,7 @@ fn policy(now: Timestamp, [raw, five_minutes, one_hour]: [u64; 3]) -> Policy {
             one_hour: days(one_hour),
         },
         merge: true,
+        range_max: i64::MAX,
         downsample: true,
         format: BlockFormat::Thanos,
         convert: false,

@@ -161,3 +161,18 @@ fn retention_by_size_counts_no_block_that_goes_anyway() {
     world.settings.retention.bytes_max = live_bytes(&control);
     assert_eq!((world.compact().restored, world.blocks()), (0, control.blocks()));
 }
+
+#[test]
+fn retention_by_size_keeps_blocks_short_before_it_is_reached() {
+    for (times_the_size, blocks) in [(0, 1), (2, 7), (100, 1)] {
+        let mut world = World::new();
+        world.settings.downsample = false;
+        world.clock.set(100 * super::world::DAY);
+        (0..14).for_each(|day| _ = world.upload_copy(day * 24, 0));
+        let listed = block_on(list_blocks(&*world.bucket)).unwrap();
+        let all: u64 = listed.values().flat_map(|block| block.files.values()).sum();
+        world.settings.retention.bytes_max = times_the_size * all;
+        world.compact();
+        assert_eq!(world.blocks().len(), blocks, "{times_the_size}");
+    }
+}
