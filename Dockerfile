@@ -24,10 +24,11 @@ FROM scratch
 COPY --from=build --chown=65532:65532 /image /
 USER 65532:65532
 WORKDIR /data
-# Loopback is unreachable from outside a container, so Narthex listens on all addresses. Publish the ports only to a trusted network.
+# Loopback is unreachable from outside a container, so Narthex listens on all addresses; for gRPC, only if it has peers.
+# Publish the ports only to a trusted network.
 ENV NARTHEX_DATA_DIR=/data \
     NARTHEX_HTTP_ADDRESS=:10902 \
-    NARTHEX_GRPC_ADDRESS=:10901
+    NARTHEX_GRPC_PEER_ADDRESS=:10901
 VOLUME /data
 EXPOSE 10901 10902
 HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 CMD ["/narthex", "healthcheck"]

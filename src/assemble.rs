@@ -24,6 +24,7 @@ mod sidecar;
 mod check;
 mod capnproto;
 mod releases;
+mod exposure;
 
 pub(crate) use check::check;
 pub use compact::assemble_compactor;
@@ -47,11 +48,12 @@ use crate::{
 };
 use axum::Router;
 use config::{Role, reload::SettingsFiles};
+use exposure::warn_if_exposed;
 use ingest::Ingester;
 use local::{Local, with_permission_hint};
 use membership::{Membership, limits::LimitBook};
 use model::{env::Env, tenant::Tenant};
-use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
+use prometheus_client::registry::Registry;
 use proto::{
     grpc::{Routes, security::Security, thanos_write::WriteableStore},
     thanos::StoreService,
@@ -170,7 +172,7 @@ pub async fn assemble(
     let (security, authenticates) = grpc_tls::open(role, settings, &files)?;
     let security = capnproto::adapt_dialling(security, &settings.capnproto, addresses.grpc.port());
     let web = open_web(settings, addresses.http, &files)?;
-    report_grpc_exposure(addresses.grpc, authenticates, &web, &mut registry);
+    exposure::check_grpc(settings, (addresses.grpc, authenticates), &web, &mut registry)?;
     let mut build = Build {
         role,
         web,
@@ -262,26 +264,6 @@ fn open_web(settings: &Settings, address: SocketAddr, files: &SettingsFiles) -> 
     Ok(web)
 }
 
-fn report_grpc_exposure(address: SocketAddr, authenticates: bool, web: &Web, registry: &mut Registry) {
-    let remedy = "require client certificates in --grpc.config.file";
-    let is_bypass =
-        web.access().protections.authenticates() && !authenticates && !address.ip().to_canonical().is_loopback();
-    let danger = if is_bypass {
-        "HTTP needs credentials, but anyone who reaches this port has every tenant; "
-    } else {
-        ""
-    };
-    warn_if_exposed("gRPC", address, authenticates, &format!("{danger}{remedy}"));
-    let help = "1 if HTTP needs credentials while gRPC is open to the network without client certificates";
-    registry.register("narthex_grpc_unprotected", help, ConstGauge::new(i64::from(is_bypass)));
-}
-
-fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, remedy: &str) {
-    if !authenticates && !address.ip().to_canonical().is_loopback() {
-        tracing::warn!(%address, "the {listener} listener accepts requests from the network without authentication; {remedy}");
-    }
-}
-
 /// The state shared by the steps that wire up a process.
 struct Build<'a> {
     role: Role,
@@ -341,7 +323,13 @@ impl Build<'_> {
             admin_api: self.settings.web_enable_admin_api,
         });
         let has_data_api = self.settings.listeners.http_data_api;
-        let router = if has_data_api { router } else { Router::new() }.merge(admin::routes(admin));
+        let has_samples = has_data_api && !self.settings.hides_samples();
+        let router = match (has_samples, has_data_api) {
+            (true, _) => router,
+            (false, true) => exposure::only_rules(router),
+            (false, false) => Router::new(),
+        };
+        let router = router.merge(admin::routes(admin));
         let serves = Serves {
             queries: self.role.queries(),
             views: self.role.queries(),
@@ -350,6 +338,11 @@ impl Build<'_> {
             deletions: local.admin.get().is_some(),
             only_rules: self.role == Role::Rule,
         };
+        let rules_alone = Serves {
+            only_rules: true,
+            ..Serves::default()
+        };
+        let serves = if has_samples { serves } else { rules_alone };
         let router = match has_data_api {
             true => ui::attach(router, serves, self.default_tenant),
             false => router,
@@ -372,7 +365,7 @@ impl Build<'_> {
         }
         let front = Front {
             router,
-            writes: receiver.filter(|_| has_data_api && tenancy::is_open(tenancy) && !tracing.is_on()),
+            writes: receiver.filter(|_| has_samples && tenancy::is_open(tenancy) && !tracing.is_on()),
         };
         let services = trace_requests(services_of(service, thanos, self.env)?.into_axum_router(), tracing);
         let services = grpc_metrics.measure(receive::with_otlp(services.into(), &front));

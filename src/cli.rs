@@ -330,6 +330,7 @@ fn start_queries() -> anyhow::Result<Runtime> {
 async fn run_server(role: Role, mut settings: Settings, env: Env) -> anyhow::Result<ExitCode> {
     let hangup = listen_for_hangup()?;
     let (mut env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
+    settings.open_grpc_for_peers(role, &env);
     let bucket = stateless::adapt(role, &mut settings, &mut env);
     // Too few hashring members is an error, except on a Thanos command line: Thanos's controllers add members
     // gradually.
@@ -524,8 +525,9 @@ fn check_config(role: Role, file: &std::path::Path) -> anyhow::Result<ExitCode> 
         start_tracing(&mut settings, &mut warnings).with_context(|| file.display().to_string())?;
         warn(&warnings);
     }
-    let settings = effective(role, settings, &arguments);
+    let mut settings = effective(role, settings, &arguments);
     let env = env::real(tokio::runtime::Handle::current());
+    settings.open_grpc_for_peers(role, &env);
     assemble::check(role, &settings, &env).with_context(|| file.display().to_string())?;
     banner::say(format_args!("{}: ok", file.display()));
     Ok(ExitCode::SUCCESS)

@@ -123,6 +123,16 @@ pub struct Settings {
     )]
     pub grpc_address: SocketAddr,
 
+    /// Default of --grpc.address, except for an all-in-one node without peers; the image sets it to :10901
+    #[arg(
+        long = "grpc.peer-address",
+        env = "NARTHEX_GRPC_PEER_ADDRESS",
+        value_name = "HOST:PORT",
+        value_parser = listening,
+        help_heading = "General"
+    )]
+    pub grpc_peer_address: Option<SocketAddr>,
+
     /// External label, NAME=VALUE (repeatable); queries show it on every series of this process. `replica` and
     /// `receive_replica` only tell ring members apart and are hidden; a node without `replica` generates one
     #[arg(long = "label", env = "NARTHEX_LABEL", value_name = "NAME=VALUE", value_parser = label, value_delimiter = ',', help_heading = "General")]
@@ -634,11 +644,31 @@ impl Settings {
         self.is_thanos() && self.rules.is_separate_role
     }
 
+    /// Whether the HTTP port of a ruler neither takes nor serves samples, like that of Thanos's.
+    pub(crate) fn hides_samples(&self) -> bool {
+        self.is_thanos_ruler() && !self.is_given("http.data-api")
+    }
+
+    fn is_given(&self, name: &str) -> bool {
+        self.given.iter().any(|flag| flag == name)
+    }
+
+    /// Moves gRPC to `--grpc.peer-address` if other processes are expected to call it.
+    pub(crate) fn open_grpc_for_peers(&mut self, role: config::Role, env: &model::env::Env) {
+        let Some(address) = self.grpc_peer_address.filter(|_| !self.is_given("grpc.address")) else {
+            return;
+        };
+        let expects_calls =
+            self.ring_file.is_some() || self.cluster_advertise.is_some() || self.tenancy.grpc_config_file.is_some();
+        if role != config::Role::All || expects_calls || !membership::member::is_standalone(role, &self.ring(), env) {
+            self.grpc_address = address;
+        }
+    }
+
     /// Returns whether `--write.out-of-order-window` is set. It also compares the value with the default, because
     /// settings built in code have no list of given flags.
     pub(crate) fn limits_lateness(&self) -> bool {
-        self.given.iter().any(|flag| flag == "write.out-of-order-window")
-            || self.write_out_of_order_window != WINDOW_DEFAULT
+        self.is_given("write.out-of-order-window") || self.write_out_of_order_window != WINDOW_DEFAULT
     }
 
     /// Records the values of the flags for the status routes. Flags that take YAML or a URL are skipped,

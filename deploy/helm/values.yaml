@@ -71,6 +71,8 @@ ring:
   # preferred or required. A receiver learns its zone from the pod label topology.kubernetes.io/zone, which the
   # feature PodTopologyLabelsAdmission copies from the node.
   zoneSpread: preferred
+  # Allows more than three receivers without that label, as in a cluster with one zone.
+  allowWithoutZones: false
   # How long an upgraded receiver must be ready before the next one stops. The queriers' DNS records of its old
   # address must expire within this time.
   minReadySeconds: 30
@@ -132,6 +134,8 @@ ingress:
   host: ""
   className: ""
   tlsSecret: ""
+  # Allows tokens without tlsSecret, as for a controller that has a certificate of its own.
+  allowWithoutTLS: false
   annotations: {}
 
 # Only the release's pods may reach its gRPC port.

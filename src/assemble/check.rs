@@ -29,7 +29,8 @@ pub(crate) fn check(role: Role, settings: &Settings, env: &Env) -> anyhow::Resul
     let _ = tenancy::guard(Router::new(), tenants, &web, env)?;
     if !matches!(role, Role::Compact | Role::QueryFrontend) {
         let (_, authenticates) = grpc_tls::open(role, settings, &files)?;
-        super::report_grpc_exposure(settings.grpc_address, authenticates, &web, &mut Registry::default());
+        let grpc = (settings.grpc_address, authenticates);
+        super::exposure::check_grpc(settings, grpc, &web, &mut Registry::default())?;
     }
     if let Some(path) = &tenants.limits_file
         && !matches!(role, Role::Compact | Role::Sidecar)

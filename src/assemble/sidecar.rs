@@ -1,6 +1,6 @@
 //! Wiring of the sidecar.
 
-use super::{Addresses, Assembly, open_web, receive::with_otlp, report_grpc_exposure, store::services_of, translate};
+use super::{Addresses, Assembly, exposure::check_grpc, open_web, receive::with_otlp, store::services_of, translate};
 use crate::{
     env::spawn,
     ops::{
@@ -47,7 +47,7 @@ pub(crate) fn assemble_sidecar(
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
     let (security, authenticates) = grpc_tls::open(Role::Sidecar, settings, &files)?;
     let web = open_web(settings, addresses.http, &files)?;
-    report_grpc_exposure(addresses.grpc, authenticates, &web, &mut registry);
+    check_grpc(settings, (addresses.grpc, authenticates), &web, &mut registry)?;
     web.register_metrics(&mut registry);
     let refusals = Refusals::without_receiver(env, &mut registry);
     web.record_refusals_in(refusals.clone());

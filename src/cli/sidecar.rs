@@ -13,9 +13,10 @@ use std::process::ExitCode;
 use tokio_util::sync::CancellationToken;
 
 /// Serves until SIGTERM or SIGINT, or until Prometheus turns out to have an unsafe set-up.
-pub(super) async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(mut settings: Settings) -> anyhow::Result<ExitCode> {
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
     let stop = CancellationToken::new();
+    settings.open_grpc_for_peers(Role::Sidecar, &env);
     let http = listen(&settings, settings.http_address, "--http.address")?;
     let grpc = listen(&settings, settings.grpc_address, "--grpc.address")?;
     let addresses = Addresses {

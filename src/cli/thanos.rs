@@ -292,6 +292,10 @@ fn keep_meaning(name: &str, line: &mut Line) {
 /// Applies the Thanos defaults that other machines rely on, such as the listening ports. Does nothing if the line has a
 /// settings file, or native flags for addresses or the data directory.
 fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
+    // Thanos's receivers serve only metrics and probes on their HTTP port, so operators leave it unguarded.
+    if name == "receive" && !line.is_set("config.file") && line.value("http.address").is_none() {
+        line.set_default("http.data-api", "false");
+    }
     let native = ["http.address", "grpc.address", "data.dir", "cluster.join"];
     if line.is_set("config.file") || native.iter().any(|flag| line.value(flag).is_some()) {
         return Ok(());
@@ -299,13 +303,7 @@ fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
     let (http, grpc) = (("http.address", "0.0.0.0:10902"), ("grpc.address", "0.0.0.0:10901"));
     let cache = std::env::temp_dir().join(format!("narthex-bucket-web-{}", std::process::id()));
     let defaults = match name {
-        // Thanos's receivers serve only metrics and probes on their HTTP port, so operators leave it unguarded.
-        "receive" => vec![
-            http,
-            grpc,
-            ("remote-write.address", "0.0.0.0:19291"),
-            ("http.data-api", "false"),
-        ],
+        "receive" => vec![http, grpc, ("remote-write.address", "0.0.0.0:19291")],
         "query" | "store" | "rule" | "sidecar" => vec![http, grpc],
         "compact" => vec![http],
         "query-frontend" => vec![http, ("query-frontend.downstream-url", "http://localhost:9090")],

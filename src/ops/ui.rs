@@ -60,7 +60,7 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
             ("usage", queries),
             ("cluster", views),
             ("blocks", reads_cluster && (serves.bucket || serves.views)),
-            ("rules", reads && queries),
+            ("rules", reads && (queries || serves.only_rules)),
             ("deletions", serves.ring && may_unfiltered(Permission::AdminTenant)),
         ];
         let tenants = caller.tenants();

@@ -27,6 +27,14 @@ pub struct TenancySettings {
     )]
     pub grpc_config_file: Option<PathBuf>,
 
+    /// Start although HTTP needs credentials while gRPC is open to the network without mutual TLS
+    #[arg(
+        long = "grpc.allow-unauthenticated",
+        env = "NARTHEX_GRPC_ALLOW_UNAUTHENTICATED",
+        help_heading = "Security"
+    )]
+    pub grpc_allow_unauthenticated: bool,
+
     /// Header that names the tenant, besides THANOS-TENANT and X-Scope-OrgID (repeatable)
     #[arg(
         long = "tenant.header",

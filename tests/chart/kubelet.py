@@ -19,7 +19,7 @@ from plane import CORE, NAMESPACE, api, fetch, run, start
 
 GATEWAY = '10.244.0.1'
 # What the Dockerfile sets.
-IMAGE_ENV = {'NARTHEX_DATA_DIR': '/data', 'NARTHEX_HTTP_ADDRESS': ':10902', 'NARTHEX_GRPC_ADDRESS': ':10901'}
+IMAGE_ENV = {'NARTHEX_DATA_DIR': '/data', 'NARTHEX_HTTP_ADDRESS': ':10902', 'NARTHEX_GRPC_PEER_ADDRESS': ':10901'}
 # For how many seconds the names of pods lag behind, and the pods that are not to be started.
 FAULTS = {'dns_seconds': 0, 'stuck': set()}
 

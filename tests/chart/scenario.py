@@ -122,13 +122,19 @@ def await_every_sample(client, end=None):
 
 
 def refuse_bad_values():
-    run('helm', 'template', CHART, '--set=image.repository=narthex,auth.existingSecret=s')
+    old = ['helm', 'template', CHART, '--kube-version=1.30.0', '--set=image.repository=narthex']
+    large = 'mode=ring,bucket.existingSecret=b,ring.replicas=4'
+    for harmless in ('auth.existingSecret=s', 'ingress.host=example.org,ingress.allowWithoutTLS=true',
+                     'ingress.host=example.org,auth.enabled=false', large + ',ring.allowWithoutZones=true'):
+        run(*old, '--set=' + harmless)
+    run(*old, '--set=' + large, '--kube-version=1.35.0')
     for change, message in [('mode=ring', 'needs bucket'), ('retention=6m', 'retention'), ('ring.replica=5', 'replica'),
                             ('ring.replicas=5', 'mode=ring'), ('backup.schedule=@daily', 'backup.bucket'),
                             ('settings.data.dir=/x', 'controls data.dir'), ('compact.storage.size=1Ti', 'mode=ring'),
                             ('alertmanagers={http://a},settings.alertmanagers.url=http://b', 'controls alertmanagers.url'),
-                            ('auth.existingSecret=s,auth.tokens.agent.tenants={acme}', 'its web.yml')]:
-        done = subprocess.run(['helm', 'template', CHART, f'--set=image.repository=narthex,{change}'], capture_output=True, text=True)
+                            ('auth.existingSecret=s,auth.tokens.agent.tenants={acme}', 'its web.yml'),
+                            ('ingress.host=example.org', 'plain HTTP'), (large, 'several copies')]:
+        done = subprocess.run([*old, f'--set={change}'], capture_output=True, text=True)
         assert done.returncode and message in done.stderr, (change, done.stderr)
 
 

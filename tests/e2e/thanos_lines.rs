@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
-        api::seconds,
+        api::{Api, seconds},
         clock::now_ms,
         probe::{Probe, compress},
         process::narthex_binary,
@@ -255,6 +255,12 @@ fn rulers_and_compactors_with_a_thanos_command_line_keep_thanos_external_labels(
     for querier in &queriers {
         expect(querier, &[], &everything, recorded.clone())?;
     }
+    let status = |path: &str| Ok::<_, anyhow::Error>(Api::new(&ruler.launch.url).get(path)?.status);
+    assert_eq!(
+        (status("/api/v1/rules")?, status("/api/v1/query?query=one")?),
+        (200, 404)
+    );
+    assert!(send(&ruler.launch.url, None, "forged", 1.0, &[now_ms()]).is_err());
     cut(&ruler)?;
     expect(&queriers[0], &[], &everything, recorded)?;
     let (before, mut count) = stored_labels(dir.path())?;

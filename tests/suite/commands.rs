@@ -156,6 +156,37 @@ fn settings_file_is_validated_by_check_config_and_applied_at_start_up() {
 }
 
 #[test]
+fn credentials_for_http_are_refused_beside_an_open_grpc_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let web = "bearer_tokens: [{name: a, token: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa, roles: [read]}]";
+    std::fs::write(dir.path().join("web.yml"), web).unwrap();
+    let (image, tokens) = ("grpc.peer-address: ':10901'", "web.config.file: web.yml");
+    let ring = "cluster.join: ['a:10901']\ncluster.advertise: 'a:10901'";
+    let open = "grpc.address: ':10901'";
+    for (role, settings, is_refused) in [
+        ("all", vec![tokens, open], true),
+        ("sidecar", vec![tokens, open], true),
+        ("all", vec![tokens, "cluster.capnproto-address: ':19391'"], true),
+        ("all", vec![tokens, open, "grpc.allow-unauthenticated: true"], false),
+        ("all", vec![open], false),
+        ("all", vec![tokens, image], false),
+        ("all", vec![tokens, image, ring], true),
+        ("all", vec![image, ring], false),
+        ("query", vec![tokens, image, "endpoint: ['a:10901']"], true),
+        ("receive", vec![tokens, image, "grpc.address: '127.0.0.1:10901'"], false),
+    ] {
+        std::fs::write(dir.path().join("narthex.yml"), settings.join("\n")).unwrap();
+        let mut command = Command::new(NARTHEX);
+        command.args(["check", "config", "narthex.yml"]).current_dir(dir.path());
+        command.args((role != "all").then(|| format!("--role={role}")));
+        let output = command.output().unwrap();
+        let said = text(&output.stderr);
+        let outcome = (!output.status.success(), said.contains("--grpc.allow-unauthenticated"));
+        assert_eq!(outcome, (is_refused, is_refused), "{role} {settings:?}: {said}");
+    }
+}
+
+#[test]
 fn version_index_page_and_metrics_have_the_expected_content() {
     let output = run(&["--version"]);
     let expected = concat!("narthex ", env!("CARGO_PKG_VERSION"), " (commit ");

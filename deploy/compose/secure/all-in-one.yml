@@ -5,7 +5,6 @@ services:
   narthex:
     environment:
       NARTHEX_WEB_CONFIG_FILE: /run/secrets/web.yml
-      NARTHEX_GRPC_ADDRESS: 127.0.0.1:10901
       NARTHEX_WEB_ENABLE_ADMIN_API: "true"
     secrets: [web.yml, tls.crt, tls.key]
 

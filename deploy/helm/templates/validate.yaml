@@ -16,10 +16,21 @@
 {{- if and .Values.query.replicas .Values.query.autoscaled }}
 {{- fail "give either query.replicas or query.autoscaled" }}
 {{- end }}
+{{- if and (gt (int .Values.ring.replicas) (max 3 .Values.ring.replicationFactor)) (gt (int .Values.ring.replicationFactor) 1) (not .Values.ring.allowWithoutZones) }}
+{{- $hasZones := semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version }}
+{{- with lookup "v1" "Pod" .Release.Namespace (print $name "-receive-0") }}
+{{- if .spec.nodeName }}
+{{- $hasZones = hasKey .metadata.labels "topology.kubernetes.io/zone" }}
+{{- end }}
+{{- end }}
+{{- if not $hasZones }}
+{{- fail "the receivers' pods may lack the label topology.kubernetes.io/zone, so one zone could hold several copies of a series. Turn on the feature gate PodTopologyLabelsAdmission and start with three receivers, or set ring.allowWithoutZones" }}
+{{- end }}
+{{- end }}
 {{- else }}
 {{- with .Values }}
 {{- $given := list .query.replicas .ring.replicas .ring.replicationFactor .ring.zoneSpread .compact.storage.size .compact.storage.className }}
-{{- if or .query.autoscaled .ring.upgradeWhileDown (ne (toJson (append $given (dig "resources" "limits" "memory" "" .compact))) `[0,3,3,"preferred","50Gi","","4Gi"]`) }}
+{{- if or .query.autoscaled .ring.upgradeWhileDown .ring.allowWithoutZones (ne (toJson (append $given (dig "resources" "limits" "memory" "" .compact))) `[0,3,3,"preferred","50Gi","","4Gi"]`) }}
 {{- fail "the values of ring and query, and the compactor's resources and storage, need mode=ring" }}
 {{- end }}
 {{- end }}
@@ -63,6 +74,9 @@
 {{- with .Values.ingress }}
 {{- if and (not .host) (or .className .tlsSecret .annotations) }}
 {{- fail "an Ingress needs ingress.host" }}
+{{- end }}
+{{- if and .host $.Values.auth.enabled (not .tlsSecret) (not .allowWithoutTLS) }}
+{{- fail "without ingress.tlsSecret, clients would send their tokens over plain HTTP; if the controller has a certificate of its own, set ingress.allowWithoutTLS" }}
 {{- end }}
 {{- end }}
 {{- if pick .Values.auth.tokens "operator" "monitor" }}

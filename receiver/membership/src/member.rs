@@ -558,7 +558,7 @@ fn sample<T>(mut peers: Vec<T>, limit: usize, env: &Env) -> Vec<T> {
 
 /// Returns whether this process is standalone: it runs all roles or is a ruler, has no cluster settings and has no ring state on
 /// disk.
-fn is_standalone(role: Role, settings: &RingSettings, env: &Env) -> bool {
+pub fn is_standalone(role: Role, settings: &RingSettings, env: &Env) -> bool {
     let has_cluster_flags = !settings.cluster_join.is_empty() || settings.cluster_replication_factor != 1;
     matches!(role, Role::All | Role::Rule)
         && !has_cluster_flags

@@ -5,7 +5,7 @@ mod inventory;
 use super::{Block, Tombstones, open::Inner};
 use crate::{
     chunk::{decode_run, encode_samples},
-    index::{ChunkRef, FoundSeries, IndexError, Matching, Scan},
+    index::{ChunkRef, FoundSeries, IndexError, Matching, Scan, overlapping},
     warnings::{A_CHUNK, Gaps},
 };
 use futures::{executor::block_on, future::BoxFuture};
@@ -333,7 +333,6 @@ impl BlockSamples {
 
     fn decode(&self, chunks: &[Chunk], range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
         let data = chunks.iter().map(|chunk| (chunk.encoding, &chunk.data[..]));
-        // Chunks of one block do not overlap.
         let decoded = decode_run(data, range, buffer).map(drop);
         decoded.map_err(|error| self.block.corrupt(format_args!("series {}: {error}", self.id)))
     }
@@ -341,9 +340,7 @@ impl BlockSamples {
 
 impl Samples for BlockSamples {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        let start = self.chunks.partition_point(|chunk| chunk.max_time < range.min);
-        let end = self.chunks.partition_point(|chunk| chunk.min_time <= range.max);
-        let chunks = self.load(&self.chunks[start..end.max(start)])?;
+        let chunks = self.load(&self.chunks[overlapping(&self.chunks, range)])?;
         let deleted = self.tombstones.of(self.id);
         if deleted.is_empty() {
             return self.decode(&chunks, range, buffer);
@@ -355,6 +352,11 @@ impl Samples for BlockSamples {
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
+        if !self.chunks.is_sorted_by(|a, b| a.max_time < b.min_time) {
+            let mut samples = SampleBuffer::default();
+            self.read(TimeRange::ALL, &mut samples)?;
+            return Ok(encode_samples(&samples));
+        }
         let deleted = self.tombstones.of(self.id);
         let mut chunks = Vec::new();
         for chunk in self.load(&self.chunks)? {

@@ -408,7 +408,8 @@ impl Attempt<'_> {
         let ids = input
             .readable_ids(|error| self.tolerate::<()>(input, None, Err(error)).map(drop))?
             .into_iter();
-        let mut sorts = self.relabel.is_some() || self.mending.is_some();
+        let mut sorts =
+            self.relabel.is_some() || self.mending.is_some() || input.has_unsorted_labels(ids.as_slice())?;
         for name in self
             .replica_labels()
             .iter()
@@ -625,14 +626,15 @@ pub(super) fn read_all(
     mut check: impl FnMut(&Chunk) -> Result<(), String>,
 ) -> Result<(u64, u64), CompactError> {
     let input = Input::open(fs, block)?;
-    let mut ids = input.series_ids()?.into_iter().peekable();
+    let ids = input.series_ids()?;
+    let (is_ordered, mut ids) = (!input.has_unsorted_labels(&ids)?, ids.into_iter().peekable());
     let (mut series, mut chunks, mut last) = (0, 0, None);
     while ids.peek().is_some() {
         let entries = input.map_entries()?;
         let (mut view, mut bytes) = (input.view(&entries), 0);
         while let Some(id) = ids.next_if(|_| bytes < BATCH_BYTES) {
             let (labels, references) = view.series(id)?;
-            if last.as_ref().is_some_and(|last| *last > labels) {
+            if is_ordered && last.as_ref().is_some_and(|last| *last > labels) {
                 return Err(input.damaged(format!("series {labels} is out of order")));
             }
             for reference in &references {

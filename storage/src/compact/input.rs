@@ -9,7 +9,7 @@ use crate::{
     bucket::BlockDeletions,
     chunk::column::expand_aggregates,
     columnar::Reader,
-    index::{ChunkRef, Index, RawSeries, SeriesBytes, SeriesReader},
+    index::{ChunkRef, Index, RawSeries, SeriesBytes, SeriesReader, has_unsorted_labels},
 };
 use bytes::Bytes;
 use model::{
@@ -28,6 +28,8 @@ use std::{
 
 /// The offset of a series entry in the index is its ID times this alignment.
 const SERIES_ALIGNMENT: usize = 16;
+/// The number of series after which a pass over the index maps it anew, which bounds resident memory.
+const IDS_PER_MAPPING: usize = 1 << 14;
 
 /// Describes the data to remove from a block.
 #[derive(Debug, Clone, Default)]
@@ -127,7 +129,7 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// The ids of all series, in label order.
+    /// The ids of all series, in the order of their labels as stored.
     pub(super) fn series_ids(&self) -> Result<Vec<u32>, CompactError> {
         self.readable_ids(Err)
     }
@@ -149,6 +151,34 @@ impl<'a> Input<'a> {
             }
         }
         Ok(ids)
+    }
+
+    /// Whether a series has unsorted labels, so that [`Self::series_ids`] may not be in label order.
+    pub(super) fn has_unsorted_labels(&self, ids: &[u32]) -> io::Result<bool> {
+        for ids in ids.chunks(IDS_PER_MAPPING) {
+            let entries = self.map_entries()?;
+            if ids.iter().filter_map(|id| entries.entry(*id)).any(has_unsorted_labels) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The time ranges of the readable chunks among the series `ids` that reach outside the block's.
+    pub(super) fn outside_chunks(&self, ids: &[u32]) -> io::Result<Vec<TimeRange>> {
+        let (range, mut found) = (self.block.meta.range(), Vec::new());
+        for ids in ids.chunks(IDS_PER_MAPPING) {
+            let entries = self.map_entries()?;
+            let view = self.view(&entries);
+            let chunks = ids
+                .iter()
+                .flat_map(|id| view.series(*id))
+                .flat_map(|(_, chunks)| chunks);
+            for chunk in chunks.filter(|chunk| chunk.range().intersect(range) != chunk.range()) {
+                add_interval(&mut found, chunk.range());
+            }
+        }
+        Ok(found)
     }
 
     /// All label names and values, if the block has one list of them.
@@ -201,7 +231,7 @@ impl<'a> Input<'a> {
     /// The fraction of the chunks that may keep a sample after the filter. Reads only the index.
     pub(super) fn remaining_share(&self) -> Result<f64, CompactError> {
         let (mut remaining, mut all) = (0, 0);
-        for ids in self.series_ids()?.chunks(1 << 14) {
+        for ids in self.series_ids()?.chunks(IDS_PER_MAPPING) {
             let entries = self.map_entries()?;
             let view = self.view(&entries);
             for id in ids {

@@ -117,9 +117,17 @@ impl Mend<'_> {
         let (locals, own_count) = (build.inputs.clone(), self.own.len());
         let write = move || {
             let mut mending = Mending::default();
-            for (number, block) in std::mem::take(&mut build.inputs).into_iter().enumerate() {
-                match Input::open(&*build.fs, &block).and_then(|input| input.readable_ids(|_| Ok(()))) {
-                    Ok(_) => {
+            for (number, mut block) in std::mem::take(&mut build.inputs).into_iter().enumerate() {
+                let opened = Input::open(&*build.fs, &block);
+                match opened.and_then(|input| Ok(input.outside_chunks(&input.readable_ids(|_| Ok(()))?)?)) {
+                    Ok(outside) => {
+                        // Old Prometheus releases wrote such chunks. The block grows to keep them.
+                        for chunk in outside {
+                            for meta in [&mut block.meta, &mut build.meta] {
+                                meta.min_time = meta.min_time.min(chunk.min);
+                                meta.max_time = meta.max_time.max(chunk.max.saturating_add(1));
+                            }
+                        }
                         mending.first_fill += usize::from(number < own_count);
                         build.inputs.push(block);
                     }

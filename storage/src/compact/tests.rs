@@ -11,6 +11,7 @@ mod healing;
 mod space;
 mod abridged;
 mod partitions;
+mod untidy;
 
 use super::*;
 use crate::{

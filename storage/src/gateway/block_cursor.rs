@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     block::{add_interval, is_covered},
-    index::{ChunkRef, FoundSeries, Matching, Scan},
+    index::{ChunkRef, FoundSeries, Matching, Scan, SeriesBytes as _, has_unsorted_labels},
     merge::external_labels::with_external,
     warnings::Gaps,
 };
@@ -24,7 +24,10 @@ use model::{
     select::{SelectError, SelectRequest},
     time::TimeRange,
 };
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, atomic::Ordering},
+};
 
 /// Minimum number of series whose index entries are fetched from a block at once, so that each request is worthwhile.
 const WINDOW_SERIES_MIN: u64 = 16;
@@ -85,8 +88,11 @@ pub(super) struct BlockCursor {
     order: Order<Part>,
     /// Collects the warnings about data that is missing from the result.
     gaps: Arc<Gaps>,
-    /// Set if a series label has the name of an external label. All series must then be buffered and sorted.
-    sorts_all: bool,
+    /// The series that wait to be sorted at the end. All must, if a series label has the name of an external label, or
+    /// if the block has a series with unsorted labels.
+    unsorted: Option<VecDeque<Part>>,
+    /// The labels of the last series that became ready.
+    last: Option<Labels>,
     /// Decoded series, in output order.
     pub(super) ready: VecDeque<Part>,
     /// The memory reservation for `ids`, and for the buffered series if all must be sorted.
@@ -106,10 +112,13 @@ impl BlockCursor {
         let matching = index.evaluate(own, true, pace).await;
         let Matching { ids, rest } = matching.map_err(|error| block.suspect_index(error))?;
         let is_taken = |name: &str| index.label_values(name).next().is_some();
+        let sorts_all =
+            block.visible.iter().any(|(name, _)| is_taken(name)) || block.status.unsorted.load(Ordering::Relaxed);
         Ok(Self {
             hold: Hold::of(size_of::<Self>() + size_of_val(&*ids))?,
             order: Order::new(&block.visible),
-            sorts_all: block.visible.iter().any(|(name, _)| is_taken(name)),
+            unsorted: sorts_all.then(VecDeque::new),
+            last: None,
             block,
             number,
             index,
@@ -145,7 +154,11 @@ impl BlockCursor {
     /// Returns an upper bound on the number of remaining series.
     pub(super) fn series_max(&self) -> usize {
         let in_window = self.window.as_ref().map_or(0, |(scan, _)| scan.series_max());
-        (self.ids.len() - self.next) + in_window + self.order.held_back() + self.ready.len()
+        (self.ids.len() - self.next)
+            + in_window
+            + self.order.held_back()
+            + self.unsorted.as_ref().map_or(0, VecDeque::len)
+            + self.ready.len()
     }
 
     /// Returns whether more entries must be fetched before further series can be decoded.
@@ -189,6 +202,11 @@ impl BlockCursor {
                 }
             };
             self.next += ids.len();
+            let mut stored = ids.iter().filter_map(|id| entries.entry(*id));
+            if self.unsorted.is_none() && self.index.pages.is_none() && stored.any(has_unsorted_labels) {
+                self.block.status.unsorted.store(true, Ordering::Relaxed);
+                self.order.finish(self.unsorted.insert(VecDeque::new()));
+            }
             if windows.reads_ahead && self.next < self.ids.len() && !shared.reads.is_local() {
                 self.ahead = Some(self.next_window(shared, windows).started(&*shared.env.spawn));
             }
@@ -211,7 +229,7 @@ impl BlockCursor {
     /// series and chunks found.
     pub(super) fn decode(&mut self, step: usize) -> Result<Found, SelectError> {
         let mut found = (0, 0);
-        while (self.sorts_all || self.ready.is_empty())
+        while (self.unsorted.is_some() || self.ready.is_empty())
             && let Some((scan, entries)) = &mut self.window
         {
             let mut left_out = |error| {
@@ -223,7 +241,7 @@ impl BlockCursor {
             if batch.len() < step {
                 self.window = None;
             }
-            if self.sorts_all {
+            if self.unsorted.is_some() {
                 let bytes =
                     |series: &FoundSeries| size_of::<Part>() + series.labels.text_len() + size_of_val(&*series.chunks);
                 self.hold.grow(batch.iter().map(bytes).sum())?;
@@ -247,18 +265,35 @@ impl BlockCursor {
                     behind: series.behind,
                     deleted,
                 };
-                match self.sorts_all {
-                    true => self.ready.push_back(part),
-                    false => self.order.push(series.labels, part, &mut self.ready),
+                match &mut self.unsorted {
+                    Some(unsorted) => unsorted.push_back(part),
+                    None => self.order.push(series.labels, part, &mut self.ready),
                 }
             }
             if self.window.is_none() && self.next == self.ids.len() {
                 self.order.finish(&mut self.ready);
-                if self.sorts_all {
-                    self.ready.make_contiguous().sort_by(|a, b| a.labels.cmp(&b.labels));
-                }
+                self.release_sorted()?;
+            }
+            if let Some(part) = self.ready.back() {
+                self.last = Some(part.labels.clone());
             }
         }
         Ok(found)
+    }
+
+    /// Makes the series that waited ready. Fails if unsorted labels showed only after later series had been returned;
+    /// the next query sorts the block from the start.
+    fn release_sorted(&mut self) -> Result<(), SelectError> {
+        let Some(mut parts) = self.unsorted.take() else {
+            return Ok(());
+        };
+        parts.make_contiguous().sort_by(|a, b| a.labels.cmp(&b.labels));
+        if (parts.front().zip(self.last.as_ref())).is_some_and(|(first, last)| first.labels <= *last) {
+            let ulid = self.block.ulid();
+            let text = format!("block {ulid} has series with unsorted labels; repeat the query");
+            return Err(SelectError::unavailable(text));
+        }
+        self.ready.append(&mut parts);
+        Ok(())
     }
 }

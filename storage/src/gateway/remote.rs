@@ -99,6 +99,8 @@ pub(super) struct BlockStatus {
     pub(super) suspect: AtomicBool,
     /// Set once the header has been downloaded again.
     pub(super) renewed: AtomicBool,
+    /// Set once a query has met a series with unsorted labels.
+    pub(super) unsorted: AtomicBool,
     /// Set once corruption has been logged.
     logged: AtomicBool,
 }

@@ -23,7 +23,9 @@ pub use evaluate::Matching;
 pub use header::{EntryRange, HeaderPlan};
 pub(crate) use reader::SeriesReader;
 pub use reader::{Index, SeriesBytes};
+pub(crate) use scan::overlapping;
 pub use scan::{FoundSeries, Scan};
+pub(crate) use series::has_unsorted_labels;
 pub use series::{ChunkRef, RawSeries, is_entry_intact};
 pub use writer::{IndexStats, IndexWriteError, IndexWriter};
 

@@ -214,9 +214,10 @@ impl Scan {
     }
 }
 
-/// Returns the index range of the sorted `chunks` that overlap `range`.
-fn overlapping(chunks: &[ChunkRef], range: TimeRange) -> Range<usize> {
-    let start = chunks.partition_point(|chunk| chunk.max_time < range.min);
+/// Returns the positions from the first to the last of `chunks` that overlaps `range`. They are sorted by their start,
+/// but one may contain another.
+pub(crate) fn overlapping(chunks: &[ChunkRef], range: TimeRange) -> Range<usize> {
+    let start = chunks.iter().take_while(|chunk| chunk.max_time < range.min).count();
     let end = chunks.partition_point(|chunk| chunk.min_time <= range.max);
     start..end.max(start)
 }

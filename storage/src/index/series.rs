@@ -39,7 +39,7 @@ impl ChunkRef {
 pub struct RawSeries {
     /// Symbol numbers of names and values; names ascend.
     pub(super) labels: Vec<(u32, u32)>,
-    /// The series' chunks, sorted by time and not overlapping.
+    /// The series' chunks, sorted by start time. They overlap only in blocks of old Prometheus and Thanos releases.
     pub chunks: Vec<ChunkRef>,
     /// End offset of the entry in the index.
     pub(super) end: u64,
@@ -58,16 +58,25 @@ pub(super) fn read(bytes: &[u8], offset: u64, series: &mut RawSeries) -> Result<
     series.chunks.clear();
     series.end = offset + (bytes.len() - cursor.remaining()) as u64;
     let mut cursor = Cursor::new(content);
-    read_labels(&mut cursor, series).ok_or(IndexError::malformed(
-        PART,
-        offset,
-        "its labels are truncated or unsorted",
-    ))?;
-    read_chunks(&mut cursor, series).ok_or(IndexError::malformed(
-        PART,
-        offset,
-        "its chunks are truncated or unsorted",
-    ))
+    let is_sorted = read_labels(&mut cursor, |pair| series.labels.push(pair));
+    if !is_sorted.ok_or(IndexError::malformed(PART, offset, "its labels are truncated"))? {
+        sort_labels(&mut series.labels);
+    }
+    read_chunks(&mut cursor, &mut series.chunks).ok_or(IndexError::malformed(PART, offset, "its chunks are truncated"))
+}
+
+/// Of a repeated name, keeps the first value, which is the one that Thanos's queries see.
+#[cold]
+fn sort_labels(labels: &mut Vec<(u32, u32)>) {
+    labels.sort_by_key(|(name, _)| *name);
+    labels.dedup_by_key(|(name, _)| *name);
+}
+
+/// Whether the entry at the start of `bytes` stores its labels unsorted, as old Prometheus and Thanos releases did.
+/// Readers sort them, so the series of such an index may be out of order. The checksum is not verified.
+pub(crate) fn has_unsorted_labels(bytes: &[u8]) -> bool {
+    let mut cursor = Cursor::new(bytes);
+    cursor.uvarint().and_then(|_| read_labels(&mut cursor, drop)) == Some(false)
 }
 
 /// Appends a symbol number as LEB128. Up to three bytes are written without a branch on their number, which varies.
@@ -95,8 +104,7 @@ pub fn is_entry_intact(bytes: &[u8]) -> bool {
 pub(super) fn first_chunk(bytes: &[u8]) -> Option<ChunkRef> {
     let mut cursor = Cursor::new(bytes);
     cursor.uvarint()?;
-    let mut series = RawSeries::default();
-    read_labels(&mut cursor, &mut series)?;
+    read_labels(&mut cursor, drop)?;
     if cursor.uvarint()? == 0 {
         return None;
     }
@@ -116,35 +124,45 @@ fn read_symbol(cursor: &mut Cursor<'_>) -> Option<u32> {
     cursor.take(len).map(|_| number)
 }
 
-fn read_labels(cursor: &mut Cursor<'_>, series: &mut RawSeries) -> Option<()> {
-    let mut previous = None;
+/// Passes each name and value to `add`, and returns whether the names ascend.
+#[inline(always)]
+fn read_labels(cursor: &mut Cursor<'_>, mut add: impl FnMut((u32, u32))) -> Option<bool> {
+    let (mut previous, mut is_sorted) = (-1, true);
     for _ in 0..cursor.uvarint()? {
         let (name, value) = (read_symbol(cursor)?, read_symbol(cursor)?);
-        if previous.is_some_and(|previous| previous >= name) {
-            return None;
-        }
-        previous = Some(name);
-        series.labels.push((name, value));
+        is_sorted &= previous < i64::from(name);
+        previous = i64::from(name);
+        add((name, value));
+    }
+    Some(is_sorted)
+}
+
+fn read_chunks(cursor: &mut Cursor<'_>, chunks: &mut Vec<ChunkRef>) -> Option<()> {
+    let (mut previous, mut is_sorted): (Option<ChunkRef>, _) = (None, true);
+    for _ in 0..cursor.uvarint()? {
+        let chunk = read_chunk(cursor, previous)?;
+        is_sorted &= previous.is_none_or(|previous| previous.min_time < chunk.min_time);
+        previous = Some(chunk);
+        chunks.push(chunk);
+    }
+    if !is_sorted {
+        sort_chunks(chunks);
     }
     Some(())
 }
 
-fn read_chunks(cursor: &mut Cursor<'_>, series: &mut RawSeries) -> Option<()> {
-    let count = cursor.uvarint()?;
-    let mut previous: Option<ChunkRef> = None;
-    for _ in 0..count {
-        let chunk = read_chunk(cursor, previous)?;
-        previous = Some(chunk);
-        series.chunks.push(chunk);
-    }
-    Some(())
+#[cold]
+fn sort_chunks(chunks: &mut Vec<ChunkRef>) {
+    chunks.sort_by_key(|chunk| (chunk.min_time, chunk.reference));
+    chunks.dedup();
 }
 
 /// Reads a chunk reference, which is delta-encoded against `previous`.
 fn read_chunk(cursor: &mut Cursor<'_>, previous: Option<ChunkRef>) -> Option<ChunkRef> {
     let min_time = match previous {
         None => cursor.varint()?,
-        Some(previous) => previous.max_time.checked_add_unsigned(cursor.uvarint()?)?,
+        // Writers stored the negative distance to an overlapping chunk as an unsigned number.
+        Some(previous) => previous.max_time.wrapping_add_unsigned(cursor.uvarint()?),
     };
     let max_time = min_time.checked_add_unsigned(cursor.uvarint()?)?;
     let reference = match previous {

@@ -180,6 +180,11 @@ impl IndexWriter {
         if !ordered || chunks.iter().any(|chunk| chunk.min_time > chunk.max_time) {
             return Err(IndexWriteError::ChunkOrder(self.labels(pairs)));
         }
+        self.write_series(pairs, chunks)
+    }
+
+    /// Writes an entry, whatever the order of its labels and chunks.
+    pub(crate) fn write_series(&mut self, pairs: &[(u32, u32)], chunks: &[ChunkRef]) -> Result<(), IndexWriteError> {
         self.number_pairs(pairs)?;
         self.out.align(SERIES_ALIGNMENT)?;
         let position = self.out.position();

@@ -32,7 +32,7 @@ pub(super) fn mistakes(rig: &Rig) -> Result<()> {
             format!("--web.config.file={web}"),
             format!("--grpc.address=:{}", free_port()?),
         ];
-        let mut launch = rig.launch("receive", &[&flags[0], &flags[1]])?;
+        let mut launch = rig.launch("receive", &[&flags[0], &flags[1], "--grpc.allow-unauthenticated"])?;
         let proxy = add_token(&mut launch)?;
         Ok((rig.watch(launch.start()?)?, proxy))
     })
