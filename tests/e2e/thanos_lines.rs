@@ -255,7 +255,7 @@ fn rulers_and_compactors_with_a_thanos_command_line_keep_thanos_external_labels(
     for querier in &queriers {
         expect(querier, &[], &everything, recorded.clone())?;
     }
-    let status = |path: &str| Ok::<_, anyhow::Error>(Api::new(&ruler.launch.url).get(path)?.status);
+    let status = |path: &str| Ok::<_, anyhow::Error>(Api::new(&ruler.launch.url, &[], TIMEOUT).get(path)?.status);
     assert_eq!(
         (status("/api/v1/rules")?, status("/api/v1/query?query=one")?),
         (200, 404)
