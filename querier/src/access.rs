@@ -10,7 +10,7 @@ use model::{
     access::Selector,
     label::METRIC_NAME,
     matcher::{Matcher, Pace},
-    metadata::{Metadata, MetricType},
+    metadata::Metadata,
     select::{
         ExemplarSeries, FirstTexts, LabelList, LabelQuery, Layer, Listed, PushDown, Select, SelectRequest,
         SelectResult, Series, SeriesSet, map_batches,
@@ -131,21 +131,9 @@ impl Layer for Restricted {
         let names = self.label_values(METRIC_NAME.to_owned(), Vec::new(), TimeRange::ALL, 0);
         let LabelList { items: names, warnings } = names.await?;
         found.items.retain(|Metadata { family, kind, .. }| {
-            (suffixes(*kind).iter()).any(|suffix| names.binary_search(&format!("{family}{suffix}")).is_ok())
+            (kind.suffixes().iter()).any(|suffix| names.binary_search(&format!("{family}{suffix}")).is_ok())
         });
         found.warnings.extend(warnings);
         Ok(found)
-    }
-}
-
-/// What the metric names of a family may add to the family's name.
-fn suffixes(kind: MetricType) -> &'static [&'static str] {
-    match kind {
-        MetricType::Counter => &["", "_total"],
-        MetricType::Histogram => &["", "_bucket", "_sum", "_count"],
-        MetricType::GaugeHistogram => &["", "_bucket", "_gsum", "_gcount"],
-        MetricType::Summary => &["", "_sum", "_count"],
-        MetricType::Info => &["", "_info"],
-        MetricType::Unknown | MetricType::Gauge | MetricType::StateSet => &[""],
     }
 }

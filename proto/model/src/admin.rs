@@ -5,6 +5,7 @@
 
 use crate::{
     matcher::Matcher,
+    metadata::Families,
     select::Select,
     tenant::Tenant,
     time::{TimeRange, Timestamp},
@@ -12,15 +13,37 @@ use crate::{
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
+/// What is left of an operation when it returns, in words for the operator.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rest {
+    /// The parts that are not done unless the operator acts. With any of them, the operation has failed.
+    pub undone: Vec<String>,
+    /// The parts that complete by themselves, and remarks.
+    pub warnings: Vec<String>,
+}
+
+impl Rest {
+    /// Creates the rest that consists of these undone parts.
+    pub fn undone(undone: Vec<String>) -> Self {
+        let warnings = Vec::new();
+        Self { undone, warnings }
+    }
+
+    /// Adds the parts of `other`.
+    pub fn add(&mut self, other: Self) {
+        self.undone.extend(other.undone);
+        self.warnings.extend(other.warnings);
+    }
+}
+
 /// The result of a deletion.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Deleted {
     /// Number of series that had samples to delete. A series that is both in the head and in blocks counts once for
     /// each.
     pub series: u64,
-    /// Operator-facing descriptions of copies that the deletion could not reach, such as uploaded blocks. Empty if this
-    /// process no longer serves any of the samples.
-    pub unreached: Vec<String>,
+    /// The copies that the deletion has not reached.
+    pub rest: Rest,
 }
 
 /// A deletion request that is stored in the bucket.
@@ -49,6 +72,18 @@ pub struct DeletionReport {
     pub is_cancelled: bool,
     /// Whether the deletion is a purge, which erases the samples without a grace period.
     pub is_purge: bool,
+    /// The names of the ring members that must apply the deletion.
+    pub members: Vec<String>,
+    /// For a purge, the places other than the pending blocks that may still hold the data.
+    pub remains: Vec<String>,
+}
+
+impl DeletionReport {
+    /// Whether the deletion is final and nothing is known to be left of its data.
+    pub fn is_applied(&self) -> bool {
+        let is_final = !self.is_cancelled && self.cancellable_until.is_none();
+        is_final && self.status.pending_blocks == 0 && self.remains.is_empty()
+    }
 }
 
 impl From<DeletionStatus> for DeletionReport {
@@ -58,6 +93,8 @@ impl From<DeletionStatus> for DeletionReport {
             cancellable_until: None,
             is_cancelled: false,
             is_purge: false,
+            members: Vec::new(),
+            remains: Vec::new(),
         }
     }
 }
@@ -81,8 +118,8 @@ impl DeletionReceipt {
 /// The outcome of [`Administer::cancel_deletion`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cancellation {
-    /// The deletion is cancelled. The warnings name copies that are not restored yet.
-    Done(Vec<String>),
+    /// The deletion is cancelled. The rest names the copies that are not restored.
+    Done(Rest),
     /// The tenant has no such deletion.
     Unknown,
     /// The deletion can no longer be cancelled. The string gives the reason.
@@ -112,22 +149,18 @@ pub trait Administer: Send + Sync {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>>;
 
-    /// The tenant's deletion requests in the bucket, oldest first.
-    fn deletions<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionStatus>, AdminError>> {
-        Box::pin(async { Ok(Vec::new()) })
-    }
-
     /// Like [`Self::delete_series`], but the deletion can be cancelled during a grace period if the storage supports
-    /// that. With `purge`, the samples are instead erased from all files immediately.
+    /// that. With `purge`, the samples are instead erased from all files at once, and so is the metadata of these
+    /// families.
     fn delete<'a>(
         &'a self,
         tenant: &'a Tenant,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        purge: bool,
+        purge: Option<Families>,
     ) -> BoxFuture<'a, Result<DeletionReceipt, AdminError>> {
         Box::pin(async move {
-            if purge {
+            if purge.is_some() {
                 return Err(AdminError::Storage("this storage does not support purge".to_owned()));
             }
             let deleted = self.delete_series(tenant, selectors, range).await?;
@@ -147,12 +180,17 @@ pub trait Administer: Send + Sync {
     }
 
     /// The tenant's deletions, cancelled ones included, oldest first.
-    fn deletion_reports<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionReport>, AdminError>> {
-        Box::pin(async move { Ok(self.deletions(tenant).await?.into_iter().map(Into::into).collect()) })
+    fn deletion_reports<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionReport>, AdminError>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Rewrites local blocks that contain deleted samples to free their space. Blocks that become empty are removed.
     fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>>;
+
+    /// Describes the tenant's samples that are stored elsewhere, and that a [snapshot](Self::snapshot) therefore lacks.
+    fn beyond_snapshot<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(async { Vec::new() })
+    }
 
     /// Copies the local blocks, and the head unless `skip_head` is set, to a new directory under `snapshots/` in the
     /// data directory, and returns its name. The directory contains only Prometheus blocks, so Prometheus can be

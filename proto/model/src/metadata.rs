@@ -1,5 +1,8 @@
 //! Metric metadata: type, unit and help text.
 
+use std::collections::BTreeSet;
+use xxhash_rust::xxh3::xxh3_64;
+
 /// The type of a metric family, with the numbers that remote write 2.0 uses.
 ///
 /// The discriminants are those of remote write. The WAL and blocks store them too.
@@ -39,6 +42,18 @@ impl MetricType {
         }
     }
 
+    /// What the metric names of a family of this type may add to the family's name.
+    pub const fn suffixes(self) -> &'static [&'static str] {
+        match self {
+            MetricType::Counter => &["", "_total"],
+            MetricType::Histogram => &["", "_bucket", "_sum", "_count"],
+            MetricType::GaugeHistogram => &["", "_bucket", "_gsum", "_gcount"],
+            MetricType::Summary => &["", "_sum", "_count"],
+            MetricType::Info => &["", "_info"],
+            MetricType::Unknown | MetricType::Gauge | MetricType::StateSet => &[""],
+        }
+    }
+
     /// Converts the enum number of remote write 1.0 or 2.0. Unknown numbers become [`MetricType::Unknown`].
     pub const fn from_wire(number: u64) -> Self {
         match number {
@@ -65,4 +80,25 @@ pub struct Metadata {
     pub unit: String,
     /// The help text, or empty.
     pub help: String,
+}
+
+/// A set of metric families. It holds hashes of their names, so that a purge does not store a name that it erases.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Families(pub BTreeSet<u64>);
+
+impl Families {
+    /// Creates the set of the families with these names.
+    pub fn of<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
+        Self(names.into_iter().map(|name| xxh3_64(name.as_bytes())).collect())
+    }
+
+    /// Whether the set has no family.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether the set has the family with this name.
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.contains(&xxh3_64(name.as_bytes()))
+    }
 }

@@ -30,6 +30,7 @@ pub use state::{
     read_decision,
 };
 pub(crate) use state::{list_deletion_parts, list_tenant_deletions};
+pub(crate) use undo::undo_staging_of;
 pub use undo::{UndoBlocks, clear_undo_staging, undo_staging};
 
 use super::{BucketError, object};
@@ -37,6 +38,7 @@ use crate::block::{BlockInfo, BlockMeta, extras::content_span};
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     matcher::{MatchOp, Matcher, RegexError},
+    metadata::Families,
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
@@ -79,6 +81,9 @@ pub struct DeletionRequest {
     /// One source ID of each block that was in the time range but had no matching series.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     unaffected: BTreeSet<Ulid>,
+    /// One source ID of each block that has metadata of the purged families, whatever its time range and its series.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    described: BTreeSet<Ulid>,
     /// The compiled selectors. They are compiled on first use, so that requests that are already applied use no memory
     /// for regexes.
     #[serde(skip)]
@@ -91,6 +96,9 @@ pub struct DeletionRequest {
 struct Terms {
     cancellable_until: Option<Timestamp>,
     purge: bool,
+    /// The [`Families`] whose metadata a purge erases.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    families: BTreeSet<u64>,
     /// The time range that the user asked to delete. The request's own range can be shorter, because it is narrowed to
     /// the blocks that the request applies to.
     requested: Option<(Timestamp, Timestamp)>,
@@ -132,6 +140,7 @@ impl DeletionRequest {
             blocks: Vec::new(),
             terms: None,
             unaffected: BTreeSet::new(),
+            described: BTreeSet::new(),
             compiled: OnceLock::new(),
         }
     }
@@ -147,6 +156,27 @@ impl DeletionRequest {
         let terms = self.terms_mut();
         (terms.purge, terms.cancellable_until) = (true, None);
         self
+    }
+
+    /// Makes a purge erase the metadata of `families` too.
+    pub fn with_families(mut self, families: Families) -> Self {
+        self.terms_mut().families = families.0;
+        self
+    }
+
+    /// The metric families whose metadata the request erases.
+    pub fn families(&self) -> Families {
+        Families(self.terms.iter().flat_map(|terms| &terms.families).copied().collect())
+    }
+
+    /// Notes that the block has metadata of the request's families.
+    pub(crate) fn note_described(&mut self, meta: &BlockInfo) {
+        self.described.insert(first_source(meta));
+    }
+
+    /// Whether the request removes neither samples nor metadata from any block.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.has_blocks() && self.described.is_empty()
     }
 
     /// Names the ring members that must apply the deletion, and the newest sample time known to be written so far.
@@ -173,6 +203,7 @@ impl DeletionRequest {
             max_time: max,
             blocks: Vec::new(),
             unaffected: BTreeSet::new(),
+            described: BTreeSet::new(),
             tenant: self.tenant.clone(),
             selectors: self.selectors.clone(),
             terms: self.terms.clone(),
@@ -288,7 +319,7 @@ impl DeletionRequest {
     /// Returns the sources from `first` to `last` that the request lists, for both affected and unaffected blocks.
     pub(super) fn named_between(&self, first: Ulid, last: Ulid) -> impl Iterator<Item = &Ulid> {
         let sets = self.blocks.iter().map(|group| &group.sources);
-        sets.chain([&self.unaffected])
+        sets.chain([&self.unaffected, &self.described])
             .flat_map(move |sources| sources.range(first..=last))
     }
 
@@ -355,9 +386,10 @@ impl DeletionRequest {
             .collect()
     }
 
-    /// Whether the block may still hold samples that this request deletes.
+    /// Whether the block may still hold samples or metadata that this request deletes.
     pub fn is_pending_for(&self, meta: &BlockInfo) -> bool {
-        self.group_of(meta).is_some() && !applied_ids(meta).any(|id| id == self.id)
+        let is_described = || !self.described.is_empty() && lineage(meta).any(|source| self.described.contains(source));
+        (self.covers(meta) || is_described()) && !applied_ids(meta).any(|id| id == self.id)
     }
 
     fn group_of(&self, meta: &BlockInfo) -> Option<&BlockGroup> {

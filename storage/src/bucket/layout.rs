@@ -16,6 +16,8 @@ pub const NO_QUERY_MARK_FILE: &str = "no-query-mark.json";
 /// Marks a compacted block that was copied from another bucket, so that it is not taken as evidence of another
 /// compactor working on this bucket.
 pub const RESTORED_MARK_FILE: &str = "restored-mark.json";
+/// Where compactors stage the portions of a job that they share.
+pub(crate) const PORTIONS_DIR: &str = "narthex-compactor/portions";
 
 /// The prefix of a block's objects.
 pub fn block_dir(ulid: Ulid) -> Path {

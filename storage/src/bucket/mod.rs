@@ -48,7 +48,7 @@ pub use deletion::{
     BlockDeletions, DELETIONS_DIR, DeletionRequest, list_deletions, record_deletions, remove_intervals, write_deletion,
 };
 pub(crate) use deletion::{
-    CORRECTION_TIME_MS, applied_ids, list_deletion_ids, list_deletion_parts, list_tenant_deletions,
+    CORRECTION_TIME_MS, applied_ids, list_deletion_ids, list_deletion_parts, list_tenant_deletions, undo_staging_of,
 };
 pub use deletion::{
     Corrections, Decision, DeletionIndex, DeletionState, StoredDeletion, UndoBlocks, cancel_deletion,
@@ -58,6 +58,7 @@ pub(crate) use download::compare_with_file;
 pub use download::{DownloadError, check_files, download_block, list_block, object_checksum};
 pub use folder::{FolderBucket, LocalFile, StoredBytes};
 pub use index::expect_blocks;
+pub(crate) use layout::PORTIONS_DIR;
 pub use layout::{
     DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, RESTORED_MARK_FILE,
     block_dir, block_object, chunks_object,
@@ -77,8 +78,8 @@ pub(crate) use removed::{forget_removal, prune_removals, record_removal, record_
 pub use removed::{forget_retirement, removed_among, removed_blocks};
 pub use selector::{Selector, SelectorAction, SelectorRule};
 pub use upload::{
-    UploadError, Uploaded, accept_receiver_losses, upload_block, upload_block_as, upload_block_described,
-    upload_open_block, upload_open_block_as,
+    UploadError, Uploaded, accept_receiver_losses, discard_uploads, upload_block, upload_block_as,
+    upload_block_described, upload_open_block, upload_open_block_as,
 };
 pub(crate) use upload::{publish_meta, upload_data};
 pub(crate) use vanished::Vanished;

@@ -1,8 +1,8 @@
 //! Uploads local blocks. Each object is verified before the block becomes visible, and a retry skips objects that are
 //! already uploaded.
 
-use super::listing::list_blocks;
 use super::{BucketError, LargeUpload, LocalFile, StoredBytes, block_object, object};
+use super::{download::list_block, listing::list_blocks};
 use crate::block::{
     Block, BlockError, BlockFile, BlockFormat, BlockMeta, META_FILE,
     extras::{EXEMPLARS_FILE, METADATA_FILE, listed_size},
@@ -193,6 +193,17 @@ pub async fn accept_receiver_losses(store: &dyn ObjectStore, ids: &BTreeSet<Ulid
     for some in blocks.chunks(16) {
         let requests = Vec::from_iter(some.iter().copied().map(accept));
         futures::future::try_join_all(requests).await?;
+    }
+    Ok(())
+}
+
+/// Deletes what interrupted uploads of these blocks have left. Complete blocks stay.
+pub async fn discard_uploads(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) -> Result<(), BucketError> {
+    for ulid in blocks {
+        let listing = list_block(store, *ulid).await?;
+        for name in listing.files.keys().filter(|_| !listing.is_complete()) {
+            object::delete_object(store, &block_object(*ulid, name)).await?;
+        }
     }
     Ok(())
 }

@@ -111,7 +111,9 @@ pub(super) fn carry(
     for block in newest_first {
         let file = File::new(fs, block, METADATA_FILE, salvage);
         for page in file.pages()? {
-            set.add(file.metadata(&page)?, None).map_err(io::Error::other)?;
+            let mut entries = file.metadata(&page)?;
+            entries.retain(|entry| !block.filter.deletions.families.contains(&entry.family));
+            set.add(entries, None).map_err(io::Error::other)?;
         }
     }
     Ok(writer.add_metadata(&set.into_entries())?)
@@ -125,7 +127,7 @@ pub(super) fn verify(fs: &dyn Fs, block: &LocalBlock) -> Result<(), CompactError
     (file.pages()?.iter()).try_for_each(|page| file.metadata(page).map(drop))
 }
 
-/// Whether the filter of a block removes one of its exemplars.
+/// Whether the filter of a block removes one of its exemplars or metadata entries.
 pub(super) fn is_affected(fs: &dyn Fs, block: &LocalBlock) -> Result<bool, CompactError> {
     if block.filter.drops_exemplars {
         return Ok(true);
@@ -135,6 +137,17 @@ pub(super) fn is_affected(fs: &dyn Fs, block: &LocalBlock) -> Result<bool, Compa
         for series in file.exemplars(&page)? {
             let is_hit = |range: &TimeRange| series.exemplars.iter().any(|exemplar| range.contains(exemplar.at));
             if block.filter.intervals(&series.labels).iter().any(is_hit) {
+                return Ok(true);
+            }
+        }
+    }
+    let (file, purged) = (
+        File::new(fs, block, METADATA_FILE, false),
+        &block.filter.deletions.families,
+    );
+    if !purged.is_empty() {
+        for page in file.pages()? {
+            if file.metadata(&page)?.iter().any(|entry| purged.contains(&entry.family)) {
                 return Ok(true);
             }
         }

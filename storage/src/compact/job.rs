@@ -25,7 +25,8 @@ use super::{
 };
 use crate::{
     block::{
-        BlockFormat, BlockInfo, BlockMeta, BlockParent, KnownMeta, META_FILE, Partition, extras::EXEMPLARS_FILE,
+        BlockFormat, BlockInfo, BlockMeta, BlockParent, KnownMeta, META_FILE, Partition,
+        extras::{EXEMPLARS_FILE, METADATA_FILE},
         is_index_file,
     },
     bucket::{
@@ -383,13 +384,13 @@ impl JobRun<'_> {
         })
     }
 
-    /// Returns whether any of the blocks has data to remove, judging by its index and exemplars. Blocks checked before
-    /// the first affected one are recorded as unaffected.
+    /// Returns whether any of the blocks has data to remove, judging by its index, exemplars and metadata. Blocks checked
+    /// before the first affected one are recorded as unaffected.
     async fn is_any_affected(&self, scratch: &Scratch, ids: &[Ulid]) -> Result<bool, CompactError> {
         for (block, mut listing) in self.blocks(ids).into_iter().zip(self.list(ids).await?) {
             listing
                 .files
-                .retain(|name, _| is_index_file(name) || name == EXEMPLARS_FILE);
+                .retain(|name, _| is_index_file(name) || name == EXEMPLARS_FILE || name == METADATA_FILE);
             let parent = scratch.dir.join("index");
             let local = self.download(block, &listing, parent.clone()).await?;
             let fs = Arc::clone(&self.env.fs);

@@ -11,13 +11,13 @@ use super::{
     input::LocalBlock,
     lease::Leases,
 };
-use crate::bucket::{BucketError, ObjectStore, delete_object, download_block, list_blocks, read_meta, upload_block};
+use crate::bucket::{
+    BucketError, ObjectStore, PORTIONS_DIR, delete_object, download_block, list_blocks, read_meta, upload_block,
+};
 use futures::TryStreamExt as _;
 use model::{env::Env, time::Timestamp};
 use object_store::{ObjectMeta, ObjectStoreExt as _, path::Path, prefix::PrefixStore};
 use std::{sync::Arc, time::Duration};
-
-const STAGING_DIR: &str = "narthex-compactor/portions";
 
 /// The object by which a compactor tells helpers that a portion needs no more work.
 const DONE_FILE: &str = "done";
@@ -54,7 +54,7 @@ impl Portions<'_> {
     fn staging(&self, portion: usize) -> impl ObjectStore {
         PrefixStore::new(
             Arc::clone(&self.leases.store),
-            format!("{STAGING_DIR}/{}/{portion}", self.job),
+            format!("{PORTIONS_DIR}/{}/{portion}", self.job),
         )
     }
 
@@ -176,9 +176,9 @@ pub(super) async fn prune(
     now: Timestamp,
     is_gone: impl Fn(ulid::Ulid) -> bool,
 ) -> Result<(), BucketError> {
-    let listed: Result<Vec<ObjectMeta>, _> = store.list(Some(&Path::from(STAGING_DIR))).try_collect().await;
+    let listed: Result<Vec<ObjectMeta>, _> = store.list(Some(&Path::from(PORTIONS_DIR))).try_collect().await;
     for object in listed.map_err(BucketError::store("list the staged portions of jobs"))? {
-        let input = object.location.as_ref()[STAGING_DIR.len()..]
+        let input = object.location.as_ref()[PORTIONS_DIR.len()..]
             .split(['/', '-'])
             .find_map(|part| part.parse().ok());
         if input.is_some_and(&is_gone) || now.saturating_sub(object.last_modified.timestamp_millis()) > STAGED_MS_MAX {

@@ -184,6 +184,16 @@ impl Cache {
         self.disk.lock().locations.remove(part);
     }
 
+    /// Removes every part, from memory and from disk.
+    pub(super) fn clear(&self) {
+        memory::Cache::evict(self, usize::MAX);
+        let mut disk = self.disk.lock();
+        let count = disk.files.len();
+        disk.remove_oldest(count);
+        disk.locations.clear();
+        disk.buffer.clear();
+    }
+
     /// Flips a bit in every part in memory, to simulate faulty hardware.
     #[cfg(test)]
     pub(super) fn damage(&self, bit: usize) {

@@ -4,23 +4,26 @@ use super::{Gateway, GatewaySettings, Shared, streams::Streams, sync::Inventory}
 use crate::{
     block::{
         BlockInfo,
-        extras::{EXEMPLARS_FILE, content_span, listed_size},
+        extras::{EXEMPLARS_FILE, METADATA_FILE, content_span, listed_size, pages_of, read_metadata},
     },
     bucket::{
         BucketError, CORRECTION_TIME_MS, Corrections, DELETIONS_DIR, Decision, DeletionRequest, DeletionState,
-        ManifestBlock, StoredDeletion, cancel_deletion, list_deletion_parts, list_deletions, list_tenant_deletions,
-        read_decision, write_deletion,
+        ManifestBlock, PORTIONS_DIR, StoredDeletion, block_object, cancel_deletion, list_deletion_parts,
+        list_deletions, list_tenant_deletions, read_decision, undo_staging_of, write_deletion,
     },
 };
+use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
-    admin::{Cancellation, DeletionReport},
+    admin::{Cancellation, DeletionReport, Rest},
     external::rewrite_selectors,
     matcher::{MatchOp, Matcher},
+    metadata::Families,
     sample::SampleBuffer,
     select::{BLOCK_ID, SelectError, SelectRequest, SelectTenants as _},
     tenant::Tenant,
-    time::TimeRange,
+    time::{TimeRange, Timestamp},
 };
+use object_store::path::Path;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -40,31 +43,34 @@ const SPENT_AFTER_MS: i64 = 24 * 3_600_000;
 const REPLACED_SERIES_MAX: usize = 10_000;
 const REPLACED_INTERVALS_MAX: usize = 100;
 
+/// The number of metadata files that a purge reads at once.
+const METADATA_READS: usize = 8;
+
 impl Gateway {
     /// Extends `request` to the blocks that may hold matching samples, and stores it even if there is none. The
-    /// deletion must already have been sent to every ingester. Returns warnings.
-    pub async fn store_deletion(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
+    /// deletion must already have been sent to every ingester.
+    pub async fn store_deletion(&self, request: &DeletionRequest) -> Result<Rest, String> {
         let shared = &self.shared;
-        let (known, mut warnings) = shared.sync_for_deletion().await?;
+        let (known, mut rest) = shared.sync_for_deletion().await?;
         let request = shared.covering(&known, request.without_blocks(), request.requested_range(), |_| true);
-        warnings.extend(shared.store(&request.await?).await?);
-        Ok(warnings)
+        rest.warnings.extend(shared.store(&request.await?).await?);
+        Ok(rest)
     }
 
     /// Like [`Self::store_deletion`], for a deletion whose original request is stored by another node, perhaps in
     /// another bucket. Stores an additional request that extends the deletion to the matching blocks of this bucket, if
     /// there are any.
-    pub async fn store_deletion_part(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
+    pub async fn store_deletion_part(&self, request: &DeletionRequest) -> Result<Rest, String> {
         let shared = &self.shared;
-        let (known, mut warnings) = shared.sync_for_deletion().await?;
+        let (known, mut rest) = shared.sync_for_deletion().await?;
         let part = request.part(shared.new_id(request.created()));
         let part = shared
             .covering(&known, part, request.requested_range(), |_| true)
             .await?;
-        if part.has_blocks() {
-            warnings.extend(shared.store(&part).await?);
+        if !part.is_idle() {
+            rest.warnings.extend(shared.store(&part).await?);
         }
-        Ok(warnings)
+        Ok(rest)
     }
 
     /// Applies a deletion that this node missed to further blocks: the `local` blocks, which the node has uploaded
@@ -82,7 +88,7 @@ impl Gateway {
         };
         let part = missed.part(shared.new_id(missed.created()));
         let part = shared.covering(&known, part, missed.written_range(), is_wanted).await?;
-        if part.has_blocks() && !parts.iter().any(|part| part.state == DeletionState::Cancelled) {
+        if !part.is_idle() && !parts.iter().any(|part| part.state == DeletionState::Cancelled) {
             shared.store(&part).await?;
         }
         Ok(())
@@ -114,8 +120,8 @@ impl Gateway {
             }
         }
         let cancelled = cancel_deletion(&*shared.bucket, tenant, id, decision).await;
-        let mut warnings = match cancelled.map_err(text)? {
-            Cancellation::Done(warnings) => warnings,
+        let mut rest = match cancelled.map_err(text)? {
+            Cancellation::Done(rest) => rest,
             other => return Ok(other),
         };
         let listed = shared.sync_listing().await.map_err(text)?;
@@ -125,7 +131,7 @@ impl Gateway {
         let is_recent = |decision: &Decision| shared.env.clock.now() < decision.at.saturating_add(CORRECTION_TIME_MS);
         if let Some(decision) = decision.filter(is_recent) {
             for part in &parts {
-                warnings.extend(
+                rest.undone.extend(
                     self.delete_replaced(&listed, tenant, &part.request, &decision.corrections)
                         .await?,
                 );
@@ -137,14 +143,15 @@ impl Gateway {
             .collect();
         let undecided = parts.iter().filter(|part| part.state == DeletionState::Undecided);
         let mut sources = undecided.flat_map(|part| part.request.covered_sources());
-        warnings.extend(sources.find(|source| !live.contains(source)).map(|source| {
-            format!("block {source} has expired or was removed since the deletion; its samples are not restored")
-        }));
-        Ok(Cancellation::Done(warnings))
+        rest.warnings
+            .extend(sources.find(|source| !live.contains(source)).map(|source| {
+                format!("block {source} has expired or was removed since the deletion; its samples are not restored")
+            }));
+        Ok(Cancellation::Done(rest))
     }
 
     /// Deletes the old samples that `corrections` overwrote from the blocks of a cancelled request, so that the
-    /// cancellation does not restore them. Returns a warning instead if a limit is exceeded.
+    /// cancellation does not restore them. Returns what is left undone if a limit is exceeded.
     async fn delete_replaced(
         &self,
         known: &[Arc<ManifestBlock>],
@@ -240,19 +247,27 @@ impl Gateway {
         let stored = list_tenant_deletions(&*shared.bucket, tenant.as_str())
             .await
             .map_err(text)?;
-        let now = shared.env.clock.now();
-        let mut reports = BTreeMap::new();
-        for stored in stored {
-            let request = &stored.request;
-            let report = reports
-                .entry(request.deletion_id())
-                .or_insert_with(|| request.report(stored.state, now));
-            if !report.is_cancelled {
-                let blocks = known.iter();
-                report.status.pending_blocks += blocks.filter(|block| request.is_pending_for(&block.meta)).count();
-            }
+        let loose = match stored.iter().any(|stored| stored.request.is_purge()) {
+            true => shared.loose_objects(tenant).await?,
+            false => Vec::new(),
+        };
+        let mut deletions = BTreeMap::<_, Vec<_>>::new();
+        for part in &stored {
+            deletions.entry(part.request.deletion_id()).or_default().push(part);
         }
-        Ok(reports.into_values().collect())
+        let report = |parts: Vec<&StoredDeletion>| {
+            let mut report = parts[0].request.report(parts[0].state, shared.env.clock.now());
+            if !report.is_cancelled {
+                let is_pending = |meta: &BlockInfo| parts.iter().any(|part| part.request.is_pending_for(meta));
+                report.status.pending_blocks = known.iter().filter(|block| is_pending(&block.meta)).count();
+            }
+            if report.is_purge && !report.is_cancelled {
+                let earlier = loose.iter().filter(|(begun, _)| *begun <= report.status.created);
+                report.remains = earlier.map(|(_, text)| text.clone()).collect();
+            }
+            report
+        };
+        Ok(deletions.into_values().map(report).collect())
     }
 }
 
@@ -299,19 +314,72 @@ impl Shared {
         Ok(ledger.inventory.known.values().cloned().collect())
     }
 
-    /// Syncs before a request is made or cancelled. Returns the bucket's blocks, and warnings.
-    async fn sync_for_deletion(&self) -> Result<(Vec<Arc<ManifestBlock>>, Vec<String>), String> {
+    /// Syncs before a request is made or cancelled. Returns the bucket's blocks, and names the unreadable ones.
+    async fn sync_for_deletion(&self) -> Result<(Vec<Arc<ManifestBlock>>, Rest), String> {
         let known = self.sync_listing().await.map_err(|error| error.to_string())?;
-        let state = self.state();
-        if state.is_emptied {
+        if self.state().is_emptied {
             return Err("the bucket is unexpectedly empty".to_owned());
         }
-        let unreadable = state
-            .unreadable
-            .iter()
-            .filter(|(_, block)| block.tenant.is_none() && !block.foreign);
-        let warning = |(ulid, _)| format!("block {ulid} is unreadable and was not included; repeat the request later");
-        Ok((known, unreadable.map(warning).collect()))
+        let undone =
+            |ulid| format!("block {ulid} is unreadable and was not included; repair it and repeat the request");
+        Ok((
+            known,
+            Rest::undone(self.unidentified().into_iter().map(undone).collect()),
+        ))
+    }
+
+    /// The unreadable blocks whose tenant is not known.
+    fn unidentified(&self) -> Vec<Ulid> {
+        let state = self.state();
+        let unreadable = state.unreadable.iter();
+        let unidentified = unreadable.filter(|(_, block)| block.tenant.is_none() && !block.foreign);
+        unidentified.map(|(ulid, _)| *ulid).collect()
+    }
+
+    /// Describes the objects that no deletion request can cover and that may hold the tenant's samples, each with the
+    /// time at which it was begun.
+    async fn loose_objects(&self, tenant: &Tenant) -> Result<Vec<(Timestamp, String)>, String> {
+        let (mut loose, time) = (Vec::new(), |ulid: Ulid| ulid.timestamp_ms() as Timestamp);
+        if let Some(&ulid) = self.syncing.lock().await.incomplete.first() {
+            let remedy = "the compactor removes it after 48 hours without a change";
+            loose.push((
+                time(ulid),
+                format!("the upload of block {ulid} is incomplete; {remedy}"),
+            ));
+        }
+        if let Some(&ulid) = self.unidentified().first() {
+            let remedy = "remove it, or repair it and repeat the request";
+            loose.push((time(ulid), format!("block {ulid} is unreadable; {remedy}")));
+        }
+        let staging = [
+            (Path::from(PORTIONS_DIR), "the compactor removes them"),
+            (undo_staging_of(tenant.as_str()), "repeat the request"),
+        ];
+        for (prefix, remedy) in staging {
+            let listed: Result<Vec<_>, _> = self.bucket.list(Some(&prefix)).try_collect().await;
+            let listed = listed.map_err(|error| format!("list {prefix}: {error}"))?;
+            let oldest = listed
+                .iter()
+                .map(|object| object.last_modified.timestamp_millis())
+                .min();
+            loose.extend(oldest.map(|at| (at, format!("the bucket has staged blocks in {prefix}/; {remedy}"))));
+        }
+        Ok(loose)
+    }
+
+    /// Whether the block has metadata of one of `families`, or its metadata cannot be read.
+    async fn may_describe(&self, meta: &BlockInfo, families: &Families) -> bool {
+        let Some(size) = listed_size(meta, METADATA_FILE) else {
+            return false;
+        };
+        let Ok(file) = self.reads.range(&block_object(meta.ulid, METADATA_FILE), 0..size).await else {
+            return true;
+        };
+        let Ok(pages) = pages_of(&file) else { return true };
+        pages.iter().any(|page| {
+            let entries = read_metadata(page, page.within(&file));
+            !entries.is_ok_and(|entries| entries.iter().all(|entry| !families.contains(&entry.family)))
+        })
     }
 
     fn new_id(&self, at: i64) -> Ulid {
@@ -357,7 +425,7 @@ impl Shared {
             for stored in stored.map_err(|error| error.to_string())? {
                 let request = &stored.request;
                 let is_spent = request.cancellable_until().unwrap_or(request.created()) < before;
-                if !request.has_blocks() && is_spent {
+                if request.is_idle() && is_spent {
                     stored.remove(&*self.bucket).await.map_err(|error| error.to_string())?;
                     count = count.saturating_sub(usize::from(stored.state != DeletionState::Cancelled));
                 }
@@ -385,15 +453,21 @@ impl Shared {
         let streams = Streams::new(&self.settings, &ha_labels, known.iter().map(|block| &block.meta));
         let served: BTreeSet<Ulid> = self.state().blocks().map(|block| block.ulid()).collect();
         let (mut span, mut unaffected) = (None::<TimeRange>, Vec::new());
+        let (families, mut own_blocks) = (request.families(), Vec::new());
         for block in known {
             let meta = &block.meta;
-            if !content_span(meta).overlaps(range) || !is_wanted(meta) {
+            let is_in_range = content_span(meta).overlaps(range);
+            if (!is_in_range && families.is_empty()) || !is_wanted(meta) {
                 continue;
             }
             let owner = streams.owner(meta).ok();
             let Some((_, visible)) = owner.filter(|(owner, _)| owner.as_str() == request.tenant()) else {
                 continue;
             };
+            own_blocks.push(meta);
+            if !is_in_range {
+                continue;
+            }
             let own = rewrite_selectors(&selectors, &visible);
             let mut may_match = !own.is_empty();
             // Use the index to skip blocks without a matching series, unless the block has exemplars: those can outlast
@@ -407,6 +481,14 @@ impl Shared {
                 span = Some(TimeRange::new(before.min.min(held.min), before.max.max(held.max)));
             } else {
                 unaffected.push(meta);
+            }
+        }
+        // Every block has the metadata of all families that its writer knew, with or without their series.
+        if !families.is_empty() {
+            let reads = Vec::from_iter(own_blocks.iter().map(|meta| self.may_describe(meta, &families)));
+            let found: Vec<bool> = futures::stream::iter(reads).buffered(METADATA_READS).collect().await;
+            for (meta, _) in own_blocks.iter().zip(found).filter(|(_, is_found)| *is_found) {
+                request.note_described(meta);
             }
         }
         // Narrow the request to the time span of the blocks that it applies to. Otherwise, if a compactor that ignores

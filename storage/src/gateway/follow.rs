@@ -234,7 +234,8 @@ impl Shared {
         let failed = self.prepare(&unloaded).await;
         let guard = self.followed.lock().await;
         let report = self.install(self.state().without(failed), report, &before);
-        self.clean_cache(guard.as_ref().map_or(&known, |followed| &followed.inventory.known));
+        let known = guard.as_ref().map_or(&known, |followed| &followed.inventory.known);
+        self.clean_cache(known, &ledger.inventory.deletions, &mut ledger.purged);
         Ok(Some(report))
     }
 

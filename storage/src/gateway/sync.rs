@@ -95,6 +95,10 @@ pub(super) struct Ledger {
     known_at: Timestamp,
     /// The blocks that are new since an earlier listing, and have not been compared with the deletion requests.
     arrived: BTreeSet<Ulid>,
+    /// The blocks that had data but no `meta.json` at the last listing.
+    pub(super) incomplete: Vec<Ulid>,
+    /// The purges after whose last block the cache was cleared.
+    pub(super) purged: BTreeSet<Ulid>,
     pub(super) index: Index,
     /// Whether the blocks of `index` are in `inventory`.
     indexed: bool,
@@ -224,6 +228,10 @@ impl Shared {
             }
         }
         let all = listed.len();
+        let is_upload = |listing: &&BlockListing| {
+            !listing.is_complete() && !listing.contains_blocks() && listing.files.len() > listing.marks().len()
+        };
+        ledger.incomplete = listed.values().filter(is_upload).map(|listing| listing.ulid).collect();
         listed.retain(|_, listing| listing.is_complete());
         let report = SyncReport {
             partial: all - listed.len(),
@@ -291,7 +299,7 @@ impl Shared {
         let failed = self.prepare(&unloaded).await;
         let report = self.install(self.state().without(failed), report, &before);
         (self.check_arrivals(&mut ledger.arrived, &ledger.inventory.deletions)).await;
-        self.clean_cache(&ledger.inventory.known);
+        self.clean_cache(&ledger.inventory.known, &ledger.inventory.deletions, &mut ledger.purged);
         Ok(report)
     }
 
@@ -600,8 +608,18 @@ impl Shared {
         }
     }
 
-    /// Removes the headers of blocks that are gone, hidden or no longer loaded.
-    pub(super) fn clean_cache(&self, known: &Known) {
+    /// Removes the headers of blocks that are gone, hidden or no longer loaded. Clears the cached parts once the last
+    /// block of a purge is gone, because a cache file mixes the parts of many blocks.
+    pub(super) fn clean_cache(&self, known: &Known, deletions: &[Arc<DeletionRequest>], purged: &mut BTreeSet<Ulid>) {
+        let before = purged.len();
+        for request in deletions.iter().filter(|request| request.is_purge()) {
+            if !purged.contains(&request.id()) && !known.values().any(|block| request.is_pending_for(&block.meta)) {
+                purged.insert(request.id());
+            }
+        }
+        if purged.len() > before {
+            self.cache.clear();
+        }
         let state = self.state();
         let unreadable = state.unreadable.keys().filter_map(|ulid| known.get(ulid));
         let kept = state.blocks().map(|block| &block.known).chain(unreadable);

@@ -15,7 +15,8 @@ use crate::{
     },
 };
 use model::{
-    external::rewrite_selectors, label::Labels, matcher::Matcher, sample::SampleBuffer, select::Chunk, time::TimeRange,
+    external::rewrite_selectors, label::Labels, matcher::Matcher, metadata::Families, sample::SampleBuffer,
+    select::Chunk, time::TimeRange,
 };
 use std::sync::Arc;
 
@@ -24,14 +25,17 @@ use std::sync::Arc;
 pub struct BlockDeletions {
     /// Selectors over the labels in the block's index, each with the interval it deletes.
     selectors: Vec<(Vec<Matcher>, TimeRange)>,
+    /// The metric families whose metadata is purged.
+    pub(crate) families: Families,
 }
 
 impl BlockDeletions {
     /// Collects the requests that are pending for the block. In a downsampled block, a deletion extends to the whole
     /// of every window that it touches.
     pub fn new(requests: &[Arc<DeletionRequest>], meta: &BlockInfo) -> Result<Self, BucketError> {
-        let mut selectors = Vec::new();
+        let (mut selectors, mut families) = (Vec::new(), Families::default());
         for request in requests.iter().filter(|request| request.is_pending_for(meta)) {
+            families.0.extend(request.families().0);
             let Some(group) = request.group_of(meta) else { continue };
             let invalid = |reason: String| BucketError::invalid(&object_of(request.id), reason);
             let external = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
@@ -45,10 +49,10 @@ impl BlockDeletions {
                     .map(|own| (own, range)),
             );
         }
-        Ok(Self { selectors })
+        Ok(Self { selectors, families })
     }
 
-    /// Whether nothing is to be deleted from the block.
+    /// Whether no sample is to be deleted from the block.
     pub fn is_empty(&self) -> bool {
         self.selectors.is_empty()
     }

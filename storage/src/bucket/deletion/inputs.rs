@@ -92,7 +92,8 @@ impl DeletionRequest {
         result: &mut BlockMeta,
     ) {
         for request in requests {
-            let mut unnamed = (inputs.iter()).filter(|meta| request.is_pending_for(meta) && !request.names(meta));
+            let mut unnamed = (inputs.iter())
+                .filter(|meta| request.covers(meta) && request.is_pending_for(meta) && !request.names(meta));
             if let Some(position) = unnamed.find_map(|meta| request.group_of_input(meta)) {
                 let groups = result.thanos.get_or_insert_default().unknown.entry(INHERITED);
                 if let Value::Object(groups) = groups.or_insert_with(|| Value::Object(Default::default())) {

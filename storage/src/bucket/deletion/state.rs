@@ -13,7 +13,7 @@ use super::{
 use crate::bucket::object;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
-    admin::{Cancellation, DeletionReport, DeletionStatus},
+    admin::{Cancellation, DeletionReport, DeletionStatus, Rest},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -74,6 +74,7 @@ impl DeletionRequest {
         let until = self.cancellable_until().filter(|until| now < *until);
         report.cancellable_until = until.filter(|_| state == DeletionState::Undecided);
         (report.is_cancelled, report.is_purge) = (state == DeletionState::Cancelled, self.is_purge());
+        report.members = self.members().map(str::to_owned).collect();
         report
     }
 }
@@ -309,5 +310,5 @@ pub async fn cancel_deletion(
     for part in &parts {
         part.withdraw(store).await?;
     }
-    Ok(Cancellation::Done(Vec::new()))
+    Ok(Cancellation::Done(Rest::default()))
 }

@@ -54,6 +54,11 @@ pub fn undo_staging(store: &Arc<dyn ObjectStore>, tenant: &str, id: Ulid) -> imp
     PrefixStore::new(Arc::clone(store), prefix)
 }
 
+/// The prefix of all staged undo blocks of a tenant.
+pub(crate) fn undo_staging_of(tenant: &str) -> Path {
+    Path::from_iter([STAGING_DIR, tenant])
+}
+
 /// Removes staged undo blocks. `scope` is empty for all of them, `[tenant]` for one tenant's, or `[tenant, id]` for one
 /// deletion's.
 pub async fn clear_undo_staging(store: &dyn ObjectStore, scope: &[&str]) -> Result<(), BucketError> {

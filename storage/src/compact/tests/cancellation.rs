@@ -25,7 +25,10 @@ use prometheus_client::registry::Registry;
 use std::{sync::atomic::Ordering, time::Duration};
 use ulid::Ulid;
 
-const DONE: Cancellation = Cancellation::Done(Vec::new());
+const DONE: Cancellation = Cancellation::Done(model::admin::Rest {
+    undone: Vec::new(),
+    warnings: Vec::new(),
+});
 
 fn tenant() -> Tenant {
     Tenant::new("t").unwrap()
@@ -56,7 +59,10 @@ fn request(world: &World, value: &str) -> DeletionRequest {
 }
 
 fn store(world: &World, request: DeletionRequest) -> DeletionRequest {
-    assert_eq!(block_on(gateway(world).store_deletion(&request)).unwrap(), [""; 0]);
+    assert_eq!(
+        block_on(gateway(world).store_deletion(&request)).unwrap(),
+        Default::default()
+    );
     request
 }
 

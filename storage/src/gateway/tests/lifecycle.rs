@@ -69,7 +69,10 @@ impl World {
         );
         let id = Ulid::from_parts(now as u64, 1000 + stored.len() as u128);
         let request = DeletionRequest::new(id, &tenant(), &[vec![Matcher::equal("job", job)]], range);
-        assert_eq!(block_on(self.gateway.store_deletion(&request)).unwrap(), [""; 0]);
+        assert_eq!(
+            block_on(self.gateway.store_deletion(&request)).unwrap(),
+            Default::default()
+        );
     }
 
     fn jobs(&self, tenant: &str) -> Vec<String> {
@@ -203,6 +206,21 @@ fn deletion_request_stays_pending_until_the_replaced_block_leaves_the_bucket() {
     );
     block_on(delete_block(&*world.bucket, old)).unwrap();
     assert_eq!(status().pending_blocks, 0);
+}
+
+#[test]
+fn the_cached_parts_are_dropped_when_the_last_block_of_a_purge_is_gone() {
+    let world = World::new();
+    let purged = world.upload(1, 0, &TENANT, &[up("x", &[1, 2])]);
+    world.upload(2, 2, &TENANT, &[up("y", &[2 * HOUR])]);
+    world.sync();
+    world.read("t", vec![], TimeRange::ALL).unwrap();
+    let request = DeletionRequest::new(id(9), &tenant(), &[vec![Matcher::equal("job", "x")]], TimeRange::ALL);
+    block_on(world.gateway.store_deletion(&request.with_purge())).unwrap();
+    assert_ne!(world.gateway.shared.cache.sizes(), (0, 0));
+    block_on(delete_block(&*world.bucket, purged)).unwrap();
+    world.sync();
+    assert_eq!(world.gateway.shared.cache.sizes(), (0, 0));
 }
 
 #[test]
