@@ -13,6 +13,7 @@ pub(crate) mod snapshot;
 mod ship;
 mod local_retention;
 mod undo;
+mod purge;
 mod deletions;
 mod holes;
 mod losses;
@@ -359,7 +360,7 @@ impl Maintenance {
             let failed = |local: Arc<LocalBlock>| rewrite(&core, &local).err();
             blocks.filter_map(failed).collect()
         });
-        rewritten.await.unwrap_or_default()
+        rewritten.await.unwrap_or_else(|| vec![interrupted().to_string()])
     }
 
     /// Runs one round. Failures are logged and retried in the next. The caller must hold `round_lock`.

@@ -10,9 +10,12 @@ use crate::{
 };
 use model::time::TimeRange;
 use roaring::RoaringBitmap;
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use storage::{
-    block::extras::{content_span, holding_exemplars},
+    block::{
+        Block,
+        extras::{content_span, holding_exemplars},
+    },
     index::Scan,
 };
 
@@ -83,20 +86,17 @@ pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, St
     Ok(found)
 }
 
-/// Adds tombstones to one block and returns the number of series that got one.
-fn add_tombstones(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
-    let block = local.block.open().map_err(|error| error.to_string())?;
-    let (index, span) = (block.index(), local.range());
+/// Returns the series of a block that the deletion selects, deleted or not, and the interval to delete from them.
+pub(crate) fn selected(block: &Block, deletion: &Deletion) -> Result<(BTreeSet<u32>, TimeRange), String> {
+    let (index, span, mut ids) = (block.index(), block.meta().range(), BTreeSet::new());
     let range = deletion.range.intersect(content_span(block.meta()));
     if !span.overlaps(deletion.range) {
         // The range misses the block's samples, but may still match exemplars, which can be older than the block.
         let found = futures::executor::block_on(block.find_exemplars(&deletion.selectors, range));
         if found.map_err(|error| error.to_string())?.items.is_empty() {
-            return Ok(0);
+            return Ok((ids, range));
         }
     }
-    let mut tombstones = (*block.tombstones()).clone();
-    let mut tombstoned = HashSet::new();
     for selector in &deletion.selectors {
         // Scan the whole block if it has exemplars, because a series can have them at times that none of its chunks
         // cover.
@@ -109,15 +109,19 @@ fn add_tombstones(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String
             if batch.is_empty() {
                 break;
             }
-            for series in batch {
-                let covers = |held: &TimeRange| held.min <= range.min && range.max <= held.max;
-                if !tombstones.of(series.id).iter().any(covers) {
-                    tombstones.add(series.id, range);
-                    tombstoned.insert(series.id);
-                }
-            }
+            ids.extend(batch.iter().map(|series| series.id));
         }
     }
+    Ok((ids, range))
+}
+
+/// Adds tombstones to one block and returns the number of series that got one.
+fn add_tombstones(local: &LocalBlock, deletion: &Deletion) -> Result<u64, String> {
+    let block = local.block.open().map_err(|error| error.to_string())?;
+    let ((mut tombstoned, range), mut tombstones) = (selected(&block, deletion)?, (*block.tombstones()).clone());
+    let covers = |held: &TimeRange| held.min <= range.min && range.max <= held.max;
+    tombstoned.retain(|id| !tombstones.of(*id).iter().any(covers));
+    tombstoned.iter().for_each(|id| tombstones.add(*id, range));
     if tombstoned.is_empty() {
         return Ok(0);
     }

@@ -4,7 +4,7 @@
 
 use model::{
     label::Labels,
-    metadata::Metadata,
+    metadata::{Families, Metadata},
     sample::Exemplar,
     time::{TimeRange, Timestamp},
     verdict::{Reason, Verdict},
@@ -162,6 +162,15 @@ impl Extras {
             self.bytes = self.bytes + after - before;
         }
         is_new
+    }
+
+    /// Removes the tenant's metadata of `families`.
+    pub(crate) fn delete_metadata(&mut self, tenant: u32, families: &Families) {
+        let extras = self.tenants.entry(tenant).or_default();
+        let removed = extras.metadata.extract_if(.., |family, _| families.contains(family));
+        let bytes: usize = removed.flat_map(|(_, all)| all).map(|one| metadata_bytes(&one)).sum();
+        extras.metadata_bytes -= bytes;
+        self.bytes -= bytes;
     }
 
     /// Returns the metadata of one family or of all, newest first within a family.

@@ -14,6 +14,16 @@ impl Ingester {
         &self.core.replica
     }
 
+    /// Returns the start of the tenant's oldest two-hour window with samples that are in no block.
+    pub fn oldest_window_of(&self, tenant: &Tenant) -> Option<Timestamp> {
+        let committer = self.core.committer.lock();
+        committer
+            .tenants
+            .iter()
+            .find(|state| state.tenant == *tenant)?
+            .oldest_window()
+    }
+
     /// Describes the data of `tenant` that this node can serve locally for a read over `range`. Returns `None` during
     /// replay.
     pub fn local_data(&self, tenant: &Tenant, range: TimeRange) -> Option<LocalData> {

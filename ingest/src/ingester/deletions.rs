@@ -11,17 +11,21 @@ use model::{
 };
 use std::{
     collections::BTreeMap,
+    path::Path,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 use storage::{
-    bucket::{Corrections, DeletionRequest, DeletionState, UndoBlocks},
+    bucket::{Corrections, DeletionRequest, DeletionState, UndoBlocks, discard_uploads},
     disk::reserve::Loan,
 };
 use ulid::Ulid;
 
 /// How long a purge waits for the WAL to resume once there is space. It retries every second.
 const WAL_RESUMES_WITHIN: Duration = Duration::from_secs(3);
+
+/// The most blocks of one directory that a message names.
+const NAMED_MAX: usize = 10;
 
 impl Ingester {
     /// Frees the reserve of the data directory for a purge, if its disk is nearly full.
@@ -61,7 +65,7 @@ impl Ingester {
     }
 
     /// Restores the samples that a deletion removed, except those that a later deletion also covers or that
-    /// `corrections` replace. Returns warnings.
+    /// `corrections` replace. Returns what it could not restore.
     pub async fn restore_deletion(
         &self,
         request: &DeletionRequest,
@@ -89,6 +93,40 @@ impl Ingester {
     /// listed there.
     pub async fn note_deletion_covered(&self, id: Ulid) -> Result<(), AdminError> {
         self.maintenance.amend(id, |record| record.uncovered = None).await
+    }
+
+    /// Deletes from the bucket the interrupted uploads of the blocks that the purge `id` has replaced.
+    pub async fn discard_purged_uploads(&self, id: Ulid) -> Result<(), AdminError> {
+        let record = self.core.deletions.get(id).filter(|record| record.is_applied);
+        let Some(uploads) = record.map(|record| record.uploads).filter(|all| !all.is_empty()) else {
+            return Ok(());
+        };
+        let discarded = discard_uploads(&*self.bucket(), &uploads).await;
+        discarded.map_err(|error| AdminError::Unavailable(format!("delete an interrupted upload: {error}")))?;
+        let forget = move |record: &mut DeletionRecord| record.uploads.retain(|ulid| !uploads.contains(ulid));
+        self.maintenance.amend(id, forget).await
+    }
+
+    /// Describes the blocks in the data directory that the purge `id` could not erase, by directory.
+    pub fn left_by_purge(&self, id: Ulid) -> Vec<String> {
+        let (core, mut folders) = (&self.core, BTreeMap::<_, Vec<_>>::new());
+        let left = core
+            .deletions
+            .get(id)
+            .map(|record| record.still_left(&*core.env.fs, &core.settings.dir));
+        for block in left.iter().flatten() {
+            let names = folders.entry(block.parent().unwrap_or(block)).or_default();
+            names.extend(block.file_name().map(|name| name.to_string_lossy()));
+        }
+        let describe = |(folder, names): (&Path, Vec<std::borrow::Cow<'_, str>>)| {
+            let (folder, node, shown) = (folder.display(), &core.replica, names.len().min(NAMED_MAX));
+            let more = if shown < names.len() { " and more" } else { "" };
+            let names = names[..shown].join(", ");
+            format!(
+                "{folder} on {node} has blocks that may hold the data and cannot be rewritten; delete {names}{more}"
+            )
+        };
+        folders.into_iter().map(describe).collect()
     }
 
     /// Removes the deletion records that are no longer needed. Call it only after checking for missed deletions.

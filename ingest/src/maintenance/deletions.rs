@@ -3,22 +3,17 @@
 //! The undo blocks (copies of the deleted samples) and the deletion's record are made durable before any sample is
 //! removed. After a crash at any point, the deletion can therefore be repeated or cancelled.
 
-use super::{Maintenance, interrupted, local_retention, rewrite::rewrite_with_hint, series_gc, undo};
+use super::{Maintenance, interrupted, local_retention, purge, series_gc, undo};
 use crate::{
     commit::delete,
-    state::{
-        Core,
-        deletions::DeletionRecord,
-        local_blocks::{Local, LocalBlock, UPLOADED_AS_HINT, Upload},
-    },
+    state::{Core, deletions::DeletionRecord},
     wal::tombstones::Deletion,
 };
 use model::{
-    admin::{AdminError, Deleted},
+    admin::{AdminError, Deleted, Rest},
     external::rewrite_selectors,
     label::Labels,
     tenant::Tenant,
-    time::TimeRange,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +28,7 @@ use storage::{
 use tokio::sync::watch;
 use ulid::Ulid;
 
-/// How long a ring member keeps the record of a deletion, so that members that missed the deletion can learn of it.
+/// How long a node keeps the record of a purge or of a ring's deletion, so that members that missed it can learn of it.
 const RECORD_RETENTION_MS: i64 = 30 * 24 * 3_600_000;
 
 /// How long a purge waits to learn which uploaded blocks the bucket has.
@@ -158,12 +153,12 @@ impl Maintenance {
         } else {
             self.delete_everywhere(deletion.clone()).await?
         };
-        // Do not warn about uploaded blocks: the deletion request in the bucket applies to them.
-        deleted.unreached.clear();
+        // The deletion request in the bucket applies to the uploaded blocks.
+        deleted.rest = Rest::default();
         if is_purge {
-            deleted.unreached = self.erase_files(&deletion).await?;
+            self.erase_files(&mut record, &deletion).await?;
         }
-        if record.state == DeletionState::Undecided || record.request.has_members() {
+        if record.state == DeletionState::Undecided || record.request.has_members() || is_purge {
             record.is_applied = true;
             self.save(record).await?;
         }
@@ -203,7 +198,7 @@ impl Maintenance {
         let in_blocks = in_blocks.await?;
         Ok(Deleted {
             series: series + in_blocks.series,
-            unreached: in_blocks.unreached,
+            rest: Rest::undone(in_blocks.unreached),
         })
     }
 
@@ -222,15 +217,7 @@ impl Maintenance {
         model::env::within(&*self.core.env.clock, timeout, self.unless_closed(work)).await?
     }
 
-    /// Returns the ids of the local blocks with tombstones that are confirmed to be in the bucket. The set is empty if
-    /// the bucket does not respond.
-    async fn confirmed_uploads(&self, tenant: &Tenant, range: TimeRange) -> BTreeSet<Ulid> {
-        let mut blocks = self.core.blocks.of(tenant, holding_exemplars(range));
-        blocks.retain(|local| local.block.has_tombstones() && local.state().shipped().is_some());
-        self.confirmed(blocks.iter().map(|local| local.bucket_id()).collect())
-            .await
-    }
-
+    /// Returns those of `ids` that the bucket has. The set is empty if the bucket does not respond.
     async fn confirmed(&self, ids: BTreeSet<Ulid>) -> BTreeSet<Ulid> {
         match self.within(LOOKUP_TIMEOUT, missing_blocks(&*self.bucket, &ids)).await {
             Some(Ok(missing)) => &ids - &missing,
@@ -276,13 +263,29 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Replaces every file that may still hold deleted samples or their labels. Returns warnings about those it leaves.
-    async fn erase_files(&self, deletion: &Deletion) -> Result<Vec<String>, AdminError> {
-        let (tenant, range) = (deletion.tenant.clone(), deletion.range);
-        let in_bucket = self.confirmed_uploads(&tenant, range).await;
+    /// Replaces every file that may still hold the purged samples, their labels or their metadata. Notes in `record`
+    /// what it leaves.
+    async fn erase_files(&self, record: &mut DeletionRecord, deletion: &Deletion) -> Result<(), AdminError> {
+        let purge = Arc::new(purge::Purge {
+            deletion: deletion.clone(),
+            families: record.request.families(),
+        });
+        let blocks = Arc::clone(&purge);
+        let blocks = self.with_core(move |core| blocks.local_blocks(core).map_err(failed("read a local block")));
+        let blocks = blocks.await?;
+        // With this record, the node completes the purge after a failure, in the bucket too. A full disk may have room
+        // for it only after the rewrites.
+        record.uploads.extend(purge.uploads(&self.core, &blocks));
+        record.uncovered.get_or_insert_default();
+        drop(self.save(record.clone()).await);
+        let shipped = blocks.iter().filter(|local| local.state().shipped().is_some());
+        let shipped = BTreeSet::from_iter(shipped.map(|local| local.bucket_id()));
+        let (in_bucket, local) = (self.confirmed(shipped).await, Arc::clone(&purge));
         let rewritten = self.with_core(move |core| {
-            series_gc::drop_empty_series(core, &tenant);
-            rewrite_blocks(core, &tenant, range, &in_bucket).map_err(failed("rewrite a local block"))
+            series_gc::drop_empty_series(core, &local.deletion.tenant);
+            local.erase_in_memory(core);
+            let rewritten = local.rewrite_local(core, blocks, &in_bucket);
+            rewritten.map_err(failed("rewrite a local block"))
         });
         let superseded = rewritten.await?;
         if self.core.blocks.must_keep_log() {
@@ -291,7 +294,7 @@ impl Maintenance {
         }
         let written = self.write_checkpoint(self.core.wal().ok_or_else(interrupted)?).await;
         written.map_err(failed("write a head checkpoint"))?;
-        self.with_core(move |core| {
+        let left = self.with_core(move |core| {
             local_retention::remove(core, &superseded);
             if let Some(left) = core
                 .blocks
@@ -301,22 +304,14 @@ impl Maintenance {
             {
                 return Err(AdminError::Storage(format!("cannot delete local block {}", left.ulid)));
             }
-            let others = [
-                core.settings.dir.join("snapshots"),
-                core.blocks.folder().join("quarantine"),
-            ];
-            let is_used = |dir: &&std::path::PathBuf| core.env.fs.list(dir).is_ok_and(|entries| !entries.is_empty());
-            let warning = |dir: &std::path::PathBuf| {
-                let (dir, node) = (dir.display(), &core.replica);
-                format!("{dir} on {node} was not purged and may hold the samples; delete its contents")
-            };
-            Ok(others.iter().filter(is_used).map(warning).collect())
-        })
-        .await
+            purge.erase_copies(core).map_err(failed("list the copies of blocks"))
+        });
+        record.left = left.await?;
+        Ok(())
     }
 
     /// Cancels a deletion on this node and restores its samples. The deletion need not have arrived yet. Returns
-    /// warnings.
+    /// what it could not restore.
     pub(crate) async fn restore(
         self: &Arc<Self>,
         request: DeletionRequest,
@@ -417,54 +412,15 @@ fn spent_records(core: &Core) -> BTreeSet<Ulid> {
     let sequences = records.iter().flat_map(|record| &record.undo);
     let oldest_undo = sequences.map(|(_, sequence)| *sequence).min().unwrap_or(u64::MAX);
     let is_spent = |record: &&Arc<DeletionRecord>| {
-        let is_old =
-            !record.request.has_members() || now.saturating_sub(record.request.created()) > RECORD_RETENTION_MS;
+        let is_kept = record.request.has_members() || record.request.is_purge();
+        let is_old = !is_kept || now.saturating_sub(record.request.created()) > RECORD_RETENTION_MS;
         let is_done = record.state != DeletionState::Undecided && !record.has_undo() && record.uncovered.is_none();
-        is_old && is_done && record.sequence < oldest_undo
+        let is_erased = || record.uploads.is_empty() && record.still_left(&*core.env.fs, &core.settings.dir).is_empty();
+        is_old && is_done && record.sequence < oldest_undo && is_erased()
     };
     records
         .iter()
         .filter(is_spent)
         .map(|record| record.request.id())
         .collect()
-}
-
-/// Rewrites the tenant's blocks that have tombstones, uploaded or not. Skips and returns the uploaded blocks that are
-/// `superseded` or `bucket_only`, whose local copies are to be deleted instead.
-///
-/// If a block is in `in_bucket`, its rewritten version is served locally in its place and is not uploaded. A second
-/// upload would have no link to the downsampled data made from the first, and would look like backfill.
-fn rewrite_blocks(
-    core: &Core,
-    tenant: &Tenant,
-    range: TimeRange,
-    in_bucket: &BTreeSet<Ulid>,
-) -> Result<Vec<Arc<LocalBlock>>, String> {
-    let mut blocks = core.blocks.of(tenant, holding_exemplars(range));
-    blocks.retain(|local| local.block.has_tombstones());
-    let (superseded, current): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|local| {
-        let state = local.state();
-        state.shipped().is_some() && (state.is_superseded() || state.is_bucket_only())
-    });
-    let mut has_stand_ins = false;
-    for local in current {
-        let id = local.bucket_id();
-        let stands_in = local.state().stands_in() || in_bucket.contains(&id);
-        rewrite_with_hint(core, &local, stands_in.then(|| format!("{UPLOADED_AS_HINT}{id}")))?;
-        has_stand_ins |= stands_in;
-        let blocks = core.blocks.of(tenant, local.range());
-        for successor in blocks
-            .iter()
-            .filter(|new| new.block.meta().parents.contains(&local.ulid))
-        {
-            successor.change(|state| match stands_in {
-                true => state.change_shipped(|shipped| shipped.local = Local::Rewrite),
-                false => state.upload = Upload::NotStarted,
-            });
-        }
-    }
-    if has_stand_ins {
-        core.blocks.save_shipped().map_err(|error| error.to_string())?;
-    }
-    Ok(superseded)
 }

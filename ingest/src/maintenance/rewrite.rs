@@ -12,10 +12,11 @@ use crate::{
 };
 use futures::executor::block_on;
 use model::{
+    metadata::Families,
     select::{Select as _, SelectRequest, SeriesSet as _},
     time::{TimeRange, Timestamp},
 };
-use std::{collections::BTreeSet, error::Error, sync::Arc};
+use std::{collections::BTreeSet, error::Error, path::Path, sync::Arc};
 use storage::{
     block::{Block, BlockMeta, BlockParent, BlockWriter, extras::MetadataSet},
     chunk::encode_samples,
@@ -30,18 +31,23 @@ const NAMED_MAX: u64 = 100;
 /// Replaces `local` with a rewritten block, or removes it if no sample is left. If it is the only copy, damaged parts
 /// are omitted, since the block could otherwise never be uploaded.
 pub(crate) fn rewrite(core: &Core, local: &LocalBlock) -> Result<(), String> {
-    rewrite_with_hint(core, local, None)
+    rewrite_with(core, local, None, &Families::default())
 }
 
-/// Like [`rewrite`], but adds a compaction hint to the new block.
-pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<String>) -> Result<(), String> {
+/// Like [`rewrite`], but adds a compaction hint to the new block, and omits the metadata of `purged`.
+pub(super) fn rewrite_with(
+    core: &Core,
+    local: &LocalBlock,
+    hint: Option<String>,
+    purged: &Families,
+) -> Result<(), String> {
     let failed = |reason| format!("block {}: {reason}", local.ulid);
     let old = local.block.open().map_err(|error| failed(error.to_string()))?;
     let mut meta = successor(old.meta(), new_ulid(core));
     meta.compaction.hints.extend(hint);
     let ulid = meta.ulid;
-    let mut lost = None;
-    let written = match write(core, &[&old], meta.clone()) {
+    let (folder, mut lost) = (core.blocks.folder(), None);
+    let written = match write(core, folder, &[&old], meta.clone(), purged) {
         Err(_) if local.state().is_only_copy() && local.block.is_damaged() => {
             let (summary, spans) = report_lost(local, &old).map_err(failed)?;
             // Record the loss before writing the new block, so that a crash cannot hide it.
@@ -50,7 +56,7 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
                 marked.map_err(|error| failed(format!("cannot record its lost samples: {error}")))?;
             }
             lost = Some(summary);
-            write(core, &[&old.tolerating_damage()], meta).map_err(|error| failed(error.to_string()))?
+            write(core, folder, &[&old.tolerating_damage()], meta, purged).map_err(|error| failed(error.to_string()))?
         }
         written => written.map_err(|error| failed(error.to_string()))?,
     };
@@ -75,7 +81,7 @@ pub(super) fn refill(core: &Core, local: &LocalBlock, deleted: &Block) -> Result
         meta.compaction
             .hints
             .push(format!("{UPLOADED_AS_HINT}{}", local.bucket_id()));
-        write(core, &[&old, deleted], meta)?;
+        write(core, core.blocks.folder(), &[&old, deleted], meta, &Families::default())?;
         let replaced = core.blocks.replace(local, Some(core.blocks.open_block(ulid)?.0), None);
         for new in core
             .blocks
@@ -92,7 +98,7 @@ pub(super) fn refill(core: &Core, local: &LocalBlock, deleted: &Block) -> Result
 }
 
 /// Returns the metadata for block `ulid`, which replaces `old`.
-fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
+pub(super) fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
     let mut meta = BlockMeta::new(ulid, old.min_time, old.max_time);
     meta.thanos.clone_from(&old.thanos);
     meta.compaction.level = old.compaction.level;
@@ -103,8 +109,14 @@ fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
     meta
 }
 
-/// Writes the samples of `blocks` that are not deleted. Returns whether there were any.
-fn write(core: &Core, blocks: &[&Block], meta: BlockMeta) -> Result<bool, Box<dyn Error>> {
+/// Writes the samples of `blocks` that are not deleted to a block in `folder`. Returns whether there were any.
+pub(super) fn write(
+    core: &Core,
+    folder: &Path,
+    blocks: &[&Block],
+    meta: BlockMeta,
+    purged: &Families,
+) -> Result<bool, Box<dyn Error>> {
     let (mut symbols, mut exemplars, mut metadata) = (BTreeSet::new(), Vec::new(), MetadataSet::default());
     let mut sets = Vec::new();
     for block in blocks {
@@ -117,7 +129,7 @@ fn write(core: &Core, blocks: &[&Block], meta: BlockMeta) -> Result<bool, Box<dy
         found.warnings.extend(block.find_metadata(None, &mut metadata)?);
         found.warnings.iter().for_each(|warning| tracing::error!("{warning}"));
     }
-    let mut writer = BlockWriter::create(Arc::clone(&core.env.fs), core.blocks.folder(), meta, symbols)?;
+    let mut writer = BlockWriter::create(Arc::clone(&core.env.fs), folder, meta, symbols)?;
     // Drop the exemplars of series that are left without chunks. Such series are not in the new index, and tombstones
     // refer to series in the index, so a later deletion would miss their exemplars.
     let mut orphans = BTreeSet::from_iter(exemplars.iter().map(|series| series.labels.clone()));
@@ -136,7 +148,9 @@ fn write(core: &Core, blocks: &[&Block], meta: BlockMeta) -> Result<bool, Box<dy
     }
     exemplars.retain(|series| !orphans.contains(&series.labels));
     writer.add_exemplars(exemplars)?;
-    writer.add_metadata(&metadata.into_entries())?;
+    let mut metadata = metadata.into_entries();
+    metadata.retain(|entry| !purged.contains(&entry.family));
+    writer.add_metadata(&metadata)?;
     Ok(writer.finish()?.is_some())
 }
 

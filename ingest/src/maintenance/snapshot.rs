@@ -14,7 +14,7 @@ use std::{
 use storage::disk::incremental_sync::Paced;
 
 /// The snapshots' directory within the data directory.
-const SNAPSHOTS_DIR: &str = "snapshots";
+pub(super) const SNAPSHOTS_DIR: &str = "snapshots";
 
 /// Bytes copied per write.
 const STEP_BYTES: usize = 256 << 10;

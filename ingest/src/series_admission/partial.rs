@@ -11,7 +11,7 @@ use model::{
     matcher::{MatchOp, Matcher},
     select::SelectRequest,
     tenant::Tenant,
-    time::Timestamp,
+    time::{TimeRange, Timestamp},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -119,6 +119,18 @@ impl Record {
             })
     }
 
+    /// Returns whether `matchers` select series of every one of these histograms.
+    fn is_selected(&self, matchers: &[Matcher]) -> bool {
+        let is_named = |matcher: &Matcher, family: &str| {
+            let mut suffixes = SUFFIXES.iter().chain(&[""]);
+            suffixes.any(|suffix| matcher.matches(&format!("{family}{suffix}")))
+        };
+        matchers.iter().all(|matcher| match &*matcher.name {
+            METRIC_NAME => (self.families.as_ref()).is_some_and(|all| all.iter().all(|one| is_named(matcher, one))),
+            name => self.labels.get(name).is_some_and(|value| matcher.matches(value)),
+        })
+    }
+
     fn memory(&self) -> usize {
         let labels = self.labels.iter().flat_map(|(name, value)| [name, value]);
         let texts = labels.chain(self.families.iter().flatten());
@@ -138,6 +150,16 @@ fn metric_of(matchers: &[Matcher]) -> Option<&str> {
 pub(crate) struct PartialHistograms(pub(super) RwLock<BTreeMap<Tenant, Vec<Arc<Record>>>>);
 
 impl PartialHistograms {
+    /// Drops the records of purged histograms, because they hold their labels.
+    pub(crate) fn purge(&self, tenant: &Tenant, selectors: &[Vec<Matcher>], range: TimeRange) {
+        if let Some(records) = self.0.write().get_mut(tenant) {
+            records.retain(|record| {
+                let is_within = range.contains(record.min) && range.contains(record.max);
+                !(is_within && selectors.iter().any(|matchers| record.is_selected(matchers)))
+            });
+        }
+    }
+
     /// Records that a series of a histogram or summary was refused with samples from `min` to `max`. Returns whether
     /// additional queries now get a warning, other than through a longer time range. `key` identifies a retry.
     pub(super) fn note(

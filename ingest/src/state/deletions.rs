@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 use storage::{
@@ -44,6 +44,12 @@ pub struct DeletionRecord {
     /// While a cancellation is in progress, the samples written since the deletion, which take precedence over restored
     /// ones.
     pub corrections: Corrections,
+    /// For a purge, the replaced local blocks of which the bucket may have an interrupted upload.
+    #[serde(default)]
+    pub uploads: BTreeSet<Ulid>,
+    /// For a purge, the blocks in the data directory that may hold the data and that only the operator may remove.
+    #[serde(default)]
+    pub(crate) left: Vec<PathBuf>,
     /// The sequence number assigned when this deletion was last applied. All deletions share one counter.
     pub(crate) sequence: u64,
     /// The time range and the visible external labels with which the deletion was last applied.
@@ -61,6 +67,8 @@ impl DeletionRecord {
             is_applied: false,
             uncovered: None,
             corrections: Corrections::default(),
+            uploads: BTreeSet::new(),
+            left: Vec::new(),
             sequence: 0,
             range: (0, -1),
             visible: Vec::new(),
@@ -71,6 +79,13 @@ impl DeletionRecord {
     /// Whether this node holds a copy of deleted samples.
     pub fn has_undo(&self) -> bool {
         !self.undo.is_empty()
+    }
+
+    /// The blocks that a purge has left in the data directory `dir`, and that still exist.
+    pub(crate) fn still_left(&self, fs: &dyn Fs, dir: &Path) -> Vec<PathBuf> {
+        let left = self.left.iter().map(|block| dir.join(block));
+        left.filter(|block| !matches!(if_exists(fs.list(block)), Ok(None)))
+            .collect()
     }
 
     pub(crate) fn range(&self) -> TimeRange {

@@ -70,7 +70,7 @@ async fn head_deletion_survives_restarts_and_keeps_later_writes() {
         deleted,
         Deleted {
             series: 1,
-            unreached: vec![]
+            rest: Default::default()
         }
     );
     assert_eq!(delete(&ingester, of_series(1), range).await.series, 0, "once is enough");
@@ -178,7 +178,8 @@ async fn unshipped_block_is_uploaded_without_deleted_samples() {
     let deleted = delete(&ingester, of_series(3), TimeRange::ALL).await;
     assert!(
         deleted
-            .unreached
+            .rest
+            .undone
             .iter()
             .any(|copy| copy.contains(&cut[0].ulid.to_string())),
         "what lies in the bucket is told: {deleted:?}"

@@ -307,7 +307,8 @@ async fn purge_removes_the_labels_and_values_from_every_file() {
         assert!(traces(&fs).iter().any(|path| path.starts_with(dir)), "{dir}");
     }
     let purge = final_request(2, "2|7", seconds(40, 50)).with_purge();
-    assert_eq!(ingester.apply_deletion(&purge).await.unwrap().unreached, [""; 0]);
+    assert_eq!(ingester.apply_deletion(&purge).await.unwrap().rest, Default::default());
+    assert_eq!(ingester.left_by_purge(purge.id()), [""; 0]);
     assert_eq!(traces(&fs), Vec::<PathBuf>::new());
     let ingester = lose_power(&mut world, &mut fs, ingester, 1).await;
     cancel(&ingester, &earlier).await;

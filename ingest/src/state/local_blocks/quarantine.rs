@@ -172,6 +172,10 @@ impl Quarantine {
         BlockMeta::from_json(&[&self.dir, &self.parent].into_iter().find_map(read)?).ok()
     }
 
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// The blocks in the directory.
     pub(crate) fn blocks(&self) -> io::Result<Vec<Ulid>> {
         let entries = if_exists(self.fs.list(&self.dir))?.unwrap_or_default();
