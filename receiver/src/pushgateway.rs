@@ -7,6 +7,7 @@
 
 mod group;
 mod body;
+mod purge;
 mod store;
 mod sync;
 mod samples;
@@ -14,6 +15,7 @@ mod change;
 mod http;
 
 pub use self::http::{LIST_PATH, PUSH_PATHS};
+pub use purge::Purge;
 
 use crate::write::{Receiver, response::WriteResponse};
 use ::http::StatusCode;
@@ -119,6 +121,8 @@ pub struct Pushgateway {
     /// Whether this node's last sync with its peers succeeded. Only then does it write its share of the periodic
     /// samples.
     is_writing: AtomicBool,
+    /// Held while the periodic samples are written, and while purges are applied.
+    writing: tokio::sync::Mutex<()>,
     /// Locks that serialise the changes to each group.
     group_locks: store::Locks,
     /// Locks that make the checks against a tenant's other groups atomic.
@@ -148,6 +152,7 @@ impl Pushgateway {
             claimed: AtomicI64::new(0),
             is_caught_up: AtomicBool::new(false),
             is_writing: AtomicBool::new(false),
+            writing: tokio::sync::Mutex::default(),
             group_locks: store::Locks::default(),
             tenant_locks: store::Locks::default(),
             refused: Family::default(),
@@ -170,6 +175,21 @@ impl Pushgateway {
             "1 if this member holds Pushgateway groups but cannot sync them, and so writes none of their samples";
         registry.register("narthex_pushgateway_out_of_sync", help, gateway.out_of_sync.clone());
         Ok(Arc::new(gateway))
+    }
+
+    /// Makes this node drop the series of `purge` from the groups that it receives, and from those that it holds before
+    /// it next writes them.
+    pub fn note_purge(&self, purge: Purge) {
+        self.store.note_purge(purge);
+    }
+
+    /// Returns once the series of all noted purges are gone from memory and disk, and are no longer being written.
+    pub async fn apply_purges(&self) -> Result<(), String> {
+        if self.store.is_purged() {
+            return Ok(());
+        }
+        let _writing = self.writing.lock().await;
+        self.store.apply_purges().await
     }
 
     fn unavailable(&self, text: String) -> WriteResponse {

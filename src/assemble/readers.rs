@@ -10,9 +10,10 @@ use axum::Router;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use model::{
-    admin::{AdminError, Administer, Cancellation, Deleted, DeletionReceipt, DeletionReport, DeletionStatus},
+    admin::{AdminError, Administer, Cancellation, Deleted, DeletionReceipt, DeletionReport},
     env::{Env, within},
     matcher::Matcher,
+    metadata::Families,
     select::Select,
     tenant::Tenant,
     time::TimeRange,
@@ -27,6 +28,7 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// The method that makes a reader apply new deletions. The request is the reader's name, or empty for any reader.
 const SYNC_PATH: &str = "/narthex.v1.Inspect/SyncBucket";
@@ -113,6 +115,7 @@ impl Build<'_> {
             store,
             named: self.settings.store_readers.clone(),
             endpoints: Arc::downgrade(endpoints),
+            confirmed: Mutex::default(),
             env: self.env.clone(),
             security: self.security.clone(),
         })
@@ -137,6 +140,8 @@ struct Everywhere {
     /// The values of `--store.reader`.
     named: Vec<String>,
     endpoints: Weak<EndpointSet>,
+    /// The ids of the purges after which all announced readers have synced, and so have cleared their caches.
+    confirmed: Mutex<BTreeSet<String>>,
     env: Env,
     security: Security,
 }
@@ -161,8 +166,8 @@ impl Everywhere {
         addresses
     }
 
-    /// Returns a warning for each reader that did not confirm a new listing.
-    async fn sync_readers(&self) -> Vec<String> {
+    /// Returns a warning for each reader that did not confirm a new listing, of the announced ones and `unannounced`.
+    async fn sync_readers(&self, mut unannounced: BTreeSet<String>) -> Vec<String> {
         let clock = &*self.env.clock;
         let Some(Ok(readers)) = within(clock, TIMEOUT, notices::read::<Reader>(&*self.store, clock.now())).await else {
             return vec![
@@ -171,7 +176,6 @@ impl Everywhere {
             ];
         };
         let client = &UnaryClient::new(1 << 10, self.security.clone());
-        let mut unannounced = self.configured().await;
         unannounced.retain(|address| readers.iter().all(|reader| reader.address != *address));
         let unannounced = unannounced.into_iter().map(|address| (String::new(), address, None));
         let announced = readers
@@ -209,7 +213,7 @@ impl Administer for Everywhere {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Reply<'a, Deleted> {
-        Box::pin(async move { Ok(self.delete(tenant, selectors, range, false).await?.deleted) })
+        Box::pin(async move { Ok(self.delete(tenant, selectors, range, None).await?.deleted) })
     }
 
     fn delete<'a>(
@@ -217,11 +221,15 @@ impl Administer for Everywhere {
         tenant: &'a Tenant,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        purge: bool,
+        purge: Option<Families>,
     ) -> Reply<'a, DeletionReceipt> {
         Box::pin(async move {
             let mut receipt = self.inner.delete(tenant, selectors, range, purge).await?;
-            receipt.deleted.unreached.extend(self.sync_readers().await);
+            receipt
+                .deleted
+                .rest
+                .warnings
+                .extend(self.sync_readers(self.configured().await).await);
             Ok(receipt)
         })
     }
@@ -234,19 +242,35 @@ impl Administer for Everywhere {
     ) -> Reply<'a, Cancellation> {
         Box::pin(async move {
             let mut cancellation = self.inner.cancel_deletion(tenant, id, current).await?;
-            if let Cancellation::Done(warnings) = &mut cancellation {
-                warnings.extend(self.sync_readers().await);
+            if let Cancellation::Done(rest) = &mut cancellation {
+                rest.warnings.extend(self.sync_readers(self.configured().await).await);
             }
             Ok(cancellation)
         })
     }
 
-    fn deletions<'a>(&'a self, tenant: &'a Tenant) -> Reply<'a, Vec<DeletionStatus>> {
-        self.inner.deletions(tenant)
+    fn deletion_reports<'a>(&'a self, tenant: &'a Tenant) -> Reply<'a, Vec<DeletionReport>> {
+        Box::pin(async move {
+            let mut reports = self.inner.deletion_reports(tenant).await?;
+            let is_open = |report: &&mut DeletionReport| {
+                report.is_purge && report.is_applied() && !self.confirmed.lock().contains(&report.status.id)
+            };
+            let open = Vec::from_iter(reports.iter_mut().filter(is_open));
+            if !open.is_empty() {
+                let remains = self.sync_readers(BTreeSet::new()).await;
+                for report in open {
+                    self.confirmed
+                        .lock()
+                        .extend(remains.is_empty().then(|| report.status.id.clone()));
+                    report.remains.clone_from(&remains);
+                }
+            }
+            Ok(reports)
+        })
     }
 
-    fn deletion_reports<'a>(&'a self, tenant: &'a Tenant) -> Reply<'a, Vec<DeletionReport>> {
-        self.inner.deletion_reports(tenant)
+    fn beyond_snapshot<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Vec<String>> {
+        self.inner.beyond_snapshot(tenant)
     }
 
     fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> Reply<'a, ()> {

@@ -69,12 +69,16 @@ const ALWAYS: &[OtherCall] = &[
         answers: &[
             (
                 "200",
-                "The uploaded blocks and undo blocks, the limits file, and under `problems` why the bucket may still lack samples.",
+                "The uploaded blocks and undo blocks, and the limits file. With `?partial_response=true`, `problems` says why the bucket may still lack samples.",
                 JSON,
             ),
             ("403", "The admin API is disabled.", JSON),
             ("404", "This process does not ingest samples.", JSON),
-            ("503", "The ring is not known yet.", JSON),
+            (
+                "503",
+                "The ring is not known yet, or the bucket may still lack samples.",
+                JSON,
+            ),
         ],
     },
     OtherCall {

@@ -5,25 +5,30 @@
 //! first, and then each node restores the samples from the undo copy that it saved when deleting. A member that misses a
 //! deletion or a cancellation finds it later in the bucket or at a peer; see `catch_up`.
 
+mod purges;
 mod messages;
 mod catch_up;
+
+pub(crate) use purges::note_purges;
 
 use crate::{member::Membership, readers::Ring};
 use futures::future::{BoxFuture, join_all};
 use ingest::Ingester;
 use messages::{Message, Outcome, Padding};
 use model::{
-    admin::{AdminError, Administer, Cancellation, Deleted, DeletionReceipt, DeletionReport, DeletionStatus},
+    admin::{AdminError, Administer, Cancellation, Deleted, DeletionReceipt, DeletionReport, Rest},
     env::Env,
     matcher::Matcher,
+    metadata::Families,
     select::Select,
     tenant::Tenant,
-    time::TimeRange,
+    time::{TimeRange, block_start},
 };
 use prometheus_client::registry::Registry;
-use proto::grpc::security::Security;
+use proto::{grpc::security::Security, peer};
+use receiver::replicate::quorum::Rule;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -36,6 +41,7 @@ use storage::{
 };
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 /// Timeout for another member's response.
@@ -75,6 +81,8 @@ pub struct Deletions {
     ingester: Arc<Ingester>,
     gateway: Arc<Gateway>,
     catch_up: catch_up::State,
+    /// The ids of the purges that all other members have confirmed.
+    confirmed: Mutex<BTreeSet<String>>,
 }
 
 impl Deletions {
@@ -91,6 +99,7 @@ impl Deletions {
         let deletions = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             catch_up: catch_up::State::new(registry),
+            confirmed: Mutex::default(),
             env,
             settings,
             membership,
@@ -98,8 +107,16 @@ impl Deletions {
             gateway,
         });
         deletions.membership.handlers.serve(&deletions, Self::respond);
+        purges::serve(&deletions);
         catch_up::start(&deletions, stop);
         deletions
+    }
+
+    fn check_enabled(&self) -> Result<(), String> {
+        match self.settings.is_enabled {
+            true => Ok(()),
+            false => Err("it runs without --web.enable-admin-api".to_owned()),
+        }
     }
 
     /// The addresses of all other nodes that may hold samples.
@@ -136,7 +153,7 @@ impl Deletions {
 
     /// Sends a message to all other members. The argument of `message` is whether the recipient may have another
     /// bucket.
-    async fn forward(&self, message: impl Fn(bool) -> Message) -> Vec<(String, bool, Result<Outcome, String>)> {
+    async fn forward(&self, message: impl Fn(bool) -> Message) -> Vec<(String, bool, Result<Outcome, peer::Error>)> {
         let others = self.others();
         let separate = self.membership.bucket.unconfirmed(others.clone(), 1).await;
         let send = |address: String| {
@@ -155,7 +172,7 @@ impl Deletions {
         tenant: &Tenant,
         selectors: &[Vec<Matcher>],
         range: TimeRange,
-        purge: bool,
+        purge: Option<Families>,
     ) -> DeletionRequest {
         let (now, rng) = (self.env.clock.now(), &self.env.rng);
         let id = Ulid::from_parts(
@@ -167,9 +184,9 @@ impl Deletions {
         let request = DeletionRequest::new(id, tenant, selectors, range).with_members(members, written_until);
         let delay = i64::try_from(self.settings.delay.as_millis()).unwrap_or(i64::MAX);
         match (purge, delay) {
-            (true, _) => request.with_purge(),
-            (false, 0) => request,
-            (false, _) => request.with_cancellation_until(now.saturating_add(delay)),
+            (Some(families), _) => request.with_purge().with_families(families),
+            (None, 0) => request,
+            (None, _) => request.with_cancellation_until(now.saturating_add(delay)),
         }
     }
 
@@ -206,7 +223,12 @@ impl Deletions {
         let (is_repeated, request) = (earlier.is_some(), earlier.unwrap_or(request));
         let id = request.id();
         request.matchers().map_err(text).map_err(AdminError::Unavailable)?;
-        let mut deleted = self.ingester.apply_deletion(&request).await?;
+        let mut unprepared = BTreeMap::new();
+        if request.is_purge() {
+            // `apply_here` reports a failure of this node.
+            (_, unprepared) = futures::join!(self.purge_groups(Some(&request)), self.purge_groups_of_others(&request));
+        }
+        let Deleted { mut series, mut rest } = self.apply_here(&request).await?;
         let message = |bucket| Message::Delete {
             request: request.clone(),
             bucket,
@@ -217,17 +239,17 @@ impl Deletions {
             if outcome.is_ok() && !is_separate {
                 readers.push(address.clone());
             }
-            let warnings = &mut deleted.unreached;
+            let failure = |error| format!("member {address} did not delete its copies: {error}");
             match outcome {
                 Ok(outcome) => {
                     // Members hold replicas of the same series, so report the maximum count rather than the sum.
-                    deleted.series = deleted.series.max(outcome.series);
-                    warnings.extend(outcome.unreached);
+                    series = series.max(outcome.series);
+                    rest.add(outcome.rest());
+                    let failure = |reason: &String| purges::groups_failure(&format!("member {address}"), reason);
+                    rest.undone.extend(unprepared.get(&address).map(failure));
                 }
-                Err(reason) => warnings.push(format!(
-                    "member {address} did not delete its copies: {reason}; it does so when it is available again, \
-                     unless it runs without --web.enable-admin-api: then repeat the request"
-                )),
+                Err(error @ peer::Error::Unsupported) => rest.undone.push(failure(error)),
+                Err(error) => (rest.warnings).push(failure(error) + "; it does so when it is available again"),
             }
         }
         let stored = async {
@@ -238,24 +260,33 @@ impl Deletions {
                 false => self.gateway.store_deletion(&request).await,
             }
         };
-        deleted.unreached.extend(stored.await.map_err(|reason| {
+        rest.add(stored.await.map_err(|reason| {
             AdminError::Unavailable(format!(
                 "cannot delete from the bucket; repeat the request: {reason} (deletion {id} is applied to the heads)"
             ))
         })?);
-        deleted.unreached.extend(self.sync_members(readers).await);
+        self.note_stored(&request).await;
+        rest.warnings.extend(self.sync_members(readers).await);
         if request.cancellable_until().is_none() {
             let cleared = clear_undo_staging(&*self.ingester.bucket(), &[request.tenant()]).await;
-            deleted.unreached.extend(cleared.err().map(|error| {
+            rest.undone.extend(cleared.err().map(|error| {
                 format!("an interrupted backup may have left the samples in the bucket; repeat the request: {error}")
             }));
         }
-        deleted
-            .unreached
+        rest.warnings
             .extend(self.membership.rival_warning(Some(request.tenant())));
-        deleted.unreached.sort();
-        deleted.unreached.dedup();
-        Ok(DeletionReceipt::new(Some(id.to_string()), deleted))
+        for texts in [&mut rest.undone, &mut rest.warnings] {
+            texts.sort();
+            texts.dedup();
+        }
+        Ok(DeletionReceipt::new(Some(id.to_string()), Deleted { series, rest }))
+    }
+
+    /// Notes that this node's bucket has a purge. After a failure, `catch_up` does so.
+    async fn note_stored(&self, request: &DeletionRequest) {
+        if request.is_purge() {
+            drop(self.ingester.note_deletion_covered(request.id()).await);
+        }
     }
 
     /// Makes members apply a stored request at once, since they serve the bucket's blocks too. Returns warnings.
@@ -295,7 +326,7 @@ impl Deletions {
             DeletionState::Cancelled => Default::default(),
             _ => {
                 let selectors = request.matchers().map_err(|error| cannot_cancel(text(error)))?;
-                // If the current samples cannot be read, cancel anyway, without corrections and with a warning.
+                // If the current samples cannot be read, cancel anyway, without corrections, and report that.
                 let read = Corrections::read(current, selectors, range).await;
                 read.unwrap_or_else(|error| (Corrections::default(), vec![text(error)]))
             }
@@ -309,14 +340,14 @@ impl Deletions {
         let tenant = tenant.clone();
         let cancelled = self.detached(async move |this| this.cancel_everywhere(&tenant, request, decision).await);
         let mut cancellation = cancelled.await?;
-        if let (Cancellation::Done(warnings), true) = (&mut cancellation, lacks_undo) {
-            warnings.push(format!(
+        if let (Cancellation::Done(rest), true) = (&mut cancellation, lacks_undo) {
+            rest.undone.push(format!(
                 "this node has no undo copy of deletion {id}; samples that were not uploaded at the deletion are \
                  restored only by the node that took it, from its data directory"
             ));
         }
-        if let (Cancellation::Done(warnings), Some(gap)) = (&mut cancellation, gaps.first()) {
-            warnings.push(format!(
+        if let (Cancellation::Done(rest), Some(gap)) = (&mut cancellation, gaps.first()) {
+            rest.undone.push(format!(
                 "not all samples that were written since the deletion could be compared with the restored ones ({gap}); \
                  where they differ, the value with the most copies is returned"
             ));
@@ -331,10 +362,10 @@ impl Deletions {
         decision: Decision,
     ) -> Result<Cancellation, AdminError> {
         let id = request.id();
-        let mut warnings = match self.gateway.cancel_deletion(tenant, id, &decision).await {
-            Ok(Cancellation::Done(warnings)) => warnings,
+        let mut rest = match self.gateway.cancel_deletion(tenant, id, &decision).await {
+            Ok(Cancellation::Done(rest)) => rest,
             // The deletion never reached the bucket; it was applied only to heads.
-            Ok(Cancellation::Unknown) => Vec::new(),
+            Ok(Cancellation::Unknown) => Rest::default(),
             refused => return refused.map_err(cannot_cancel),
         };
         let decided = decide_deletion(&*self.ingester.bucket(), id, &decision).await;
@@ -349,26 +380,32 @@ impl Deletions {
         };
         let own = self.ingester.restore_deletion(&request, decision.corrections.clone());
         let (own, outcomes) = futures::join!(own, self.forward(message));
-        warnings.extend(own.map_err(|error| {
+        rest.undone.extend(own.map_err(|error| {
             cannot_cancel(format!(
                 "deletion {id} is cancelled, but this node has not restored its samples yet: {error}"
             ))
         })?);
         for (address, _, outcome) in outcomes {
-            warnings.extend(outcome.map(|outcome| outcome.unreached).unwrap_or_else(|reason| {
-                vec![format!(
+            match outcome {
+                Ok(outcome) => rest.add(outcome.rest()),
+                Err(reason) => rest.warnings.push(format!(
                     "member {address} did not restore its copies: {reason}; it does so when it is available again"
-                )]
-            }));
+                )),
+            }
         }
         let mut departed = self.membership.departed_names(request.members(), &self.others());
         if !departed.is_empty() && self.is_undo_restored(id).await == Some(true) {
             departed.clear();
         }
-        warnings.extend(departed.iter().map(|name| {
+        // An acknowledged sample is lost only if all members that acknowledged it have left.
+        let texts = match departed.len() >= usize::from(Rule::new(self.membership.copies_and_nodes().0).accept_at()) {
+            true => &mut rest.undone,
+            false => &mut rest.warnings,
+        };
+        texts.extend(departed.iter().map(|name| {
             format!("{name} has left the ring; samples that were only in its head at the deletion are not restored")
         }));
-        Ok(Cancellation::Done(warnings))
+        Ok(Cancellation::Done(rest))
     }
 }
 
@@ -387,7 +424,7 @@ impl Administer for Deletions {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
-        Box::pin(async move { Ok(self.delete(tenant, selectors, range, false).await?.deleted) })
+        Box::pin(async move { Ok(self.delete(tenant, selectors, range, None).await?.deleted) })
     }
 
     fn delete<'a>(
@@ -395,12 +432,12 @@ impl Administer for Deletions {
         tenant: &'a Tenant,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        purge: bool,
+        purge: Option<Families>,
     ) -> BoxFuture<'a, Result<DeletionReceipt, AdminError>> {
         let tenant = tenant.clone();
         Box::pin(self.detached(async move |this| {
             let request = this.new_request(&tenant, &selectors, range, purge);
-            let loan = match purge {
+            let loan = match request.is_purge() {
                 true => this.ingester.borrow_reserve().await,
                 false => None,
             };
@@ -426,29 +463,39 @@ impl Administer for Deletions {
         })
     }
 
-    fn deletions<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionStatus>, AdminError>> {
+    fn deletion_reports<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionReport>, AdminError>> {
         Box::pin(async move {
-            let reports = self.deletion_reports(tenant).await?.into_iter();
-            Ok(reports
-                .filter(|report| !report.is_cancelled)
-                .map(|report| report.status)
-                .collect())
+            let mut reports = self.own_reports(tenant).await.map_err(AdminError::Unavailable)?;
+            self.add_remains_of_others(tenant, &mut reports).await;
+            Ok(reports)
         })
     }
 
-    fn deletion_reports<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionReport>, AdminError>> {
+    fn beyond_snapshot<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Vec<String>> {
         Box::pin(async move {
-            let stored = self.gateway.deletion_reports(tenant).await;
-            let mut reports = stored.map_err(AdminError::Unavailable)?;
-            let known: BTreeSet<String> = reports.iter().map(|report| report.status.id.clone()).collect();
-            for record in self.ingester.deletion_records() {
-                let request = &record.request;
-                if request.tenant() == tenant.as_str() && !known.contains(&request.id().to_string()) {
-                    reports.push(request.report(record.state, self.env.clock.now()));
-                }
-            }
-            reports.sort_by(|a, b| a.status.id.cmp(&b.status.id));
-            Ok(reports)
+            let (copies, nodes) = self.membership.copies_and_nodes();
+            let mut rest = Vec::from_iter((nodes > copies).then(|| "the series of other ring members".to_owned()));
+            let Some(local) = self.ingester.local_data(tenant, TimeRange::ALL) else {
+                return rest;
+            };
+            let blocks = self.ingester.blocks(tenant);
+            let oldest = blocks
+                .iter()
+                .map(|meta| meta.min_time)
+                .chain(self.ingester.oldest_window_of(tenant));
+            let since = oldest.min().map_or(i64::MAX, block_start).max(local.since);
+            self.gateway.load(tenant).await;
+            let mut older = self.gateway.blocks_of(tenant);
+            let is_local = |id: &Ulid| blocks.iter().any(|meta| meta.ulid == *id) || local.blocks.contains(id);
+            older.retain(|meta| meta.min_time < since && !meta.compaction.sources.iter().all(is_local));
+            rest.extend(older.first().map(|first| {
+                format!(
+                    "{} blocks that only the bucket has, such as {}",
+                    older.len(),
+                    first.ulid
+                )
+            }));
+            rest
         })
     }
 

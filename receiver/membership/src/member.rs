@@ -116,6 +116,8 @@ pub struct Membership {
     current: Option<Arc<Current>>,
     gossip: Arc<Gossip>,
     heartbeats: Heartbeats,
+    /// The Pushgateway, once its groups are loaded.
+    pub(crate) pushgateway: std::sync::OnceLock<std::sync::Weak<receiver::pushgateway::Pushgateway>>,
     standing: Standing,
     verifier: Arc<MemberVerifier>,
     readiness: readiness::Readiness,
@@ -199,6 +201,7 @@ impl Membership {
             current: current.transpose()?.map(Arc::new),
             gossip: Arc::new(gossip),
             heartbeats: Heartbeats::open(dir, admission, env, registry),
+            pushgateway: std::sync::OnceLock::new(),
             standing: Standing::new(is_new, had_peers, registry),
             verifier,
             readiness: readiness::Readiness::new(had_peers, registry),

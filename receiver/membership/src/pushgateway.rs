@@ -1,6 +1,6 @@
 //! Connects the Pushgateway to the ring and to series deletions.
 
-use crate::member::Membership;
+use crate::{deletions::note_purges, member::Membership};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use ingest::Ingester;
@@ -27,9 +27,11 @@ pub fn open(
 ) -> io::Result<Arc<Pushgateway>> {
     let ring = Ring {
         membership: membership.clone(),
-        ingester,
+        ingester: ingester.clone(),
     };
     let gateway = Pushgateway::open(settings, receiver, Arc::new(ring), registry)?;
+    membership.pushgateway.get_or_init(|| Arc::downgrade(&gateway));
+    note_purges(&gateway, &ingester, None);
     membership.handlers.serve_bytes(METHOD, &gateway, Pushgateway::respond);
     Ok(gateway)
 }

@@ -211,6 +211,7 @@ impl Pushgateway {
     }
 
     async fn round(self: &Arc<Self>, at: Timestamp, is_due: bool) -> Result<(), String> {
+        self.apply_purges().await?;
         let view = self.members.view()?;
         if !view.is_member {
             self.is_writing.store(false, SeqCst);
@@ -230,6 +231,8 @@ impl Pushgateway {
         }
         let writers = &self.sync(&view).await?;
         self.remove_due(self.store.all()).await?;
+        let _writing = self.writing.lock().await;
+        self.store.apply_purges().await?;
         self.is_writing.store(true, SeqCst);
         let write = |tenant: Tenant| async move {
             for is_bound in [false, true] {

@@ -7,10 +7,11 @@
 use super::{
     detached,
     group::{Family, Group, Id, Input, Writer},
+    purge::Purge,
 };
 use bytes::Bytes;
 use model::{
-    env::Env,
+    env::{Env, Fs},
     memory::{Charge, Consumer, Demand},
     tenant::Tenant,
     time::Timestamp,
@@ -19,10 +20,10 @@ use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use std::{
     collections::{BTreeMap, HashSet},
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicI64, Ordering::SeqCst},
+        atomic::{AtomicI64, AtomicUsize, Ordering::SeqCst},
     },
 };
 use tracing_mutex::parkinglot::Mutex;
@@ -99,6 +100,9 @@ pub(super) struct Store {
     /// The current sync progress, and the progress last saved to disk.
     progress: Mutex<(Progress, Progress)>,
     progress_lock: tokio::sync::Mutex<()>,
+    /// The purges by id, and how many of them the stored groups are known to be free of.
+    purges: Mutex<BTreeMap<u128, Arc<Purge>>>,
+    purges_applied: AtomicUsize,
     locks: Locks,
     live: Gauge,
     pub(super) bytes: Gauge,
@@ -112,6 +116,8 @@ impl Store {
             entries: Mutex::default(),
             progress: Mutex::default(),
             progress_lock: tokio::sync::Mutex::default(),
+            purges: Mutex::default(),
+            purges_applied: AtomicUsize::new(0),
             locks: Locks::default(),
             live: Gauge::default(),
             bytes: Gauge::default(),
@@ -151,9 +157,7 @@ impl Store {
             .fs
             .read(&self.dir.join(name))
             .map_err(|error| error.to_string())?;
-        let parts = file.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<8>());
-        let parts = parts.filter(|(sum, content)| xxh3_64(content).to_le_bytes() == **sum);
-        let mut input = Input::new(parts.ok_or("wrong checksum or unknown format")?.1);
+        let mut input = Input::new(content_of(&file).ok_or("wrong checksum or unknown format")?);
         if name == PROGRESS_FILE {
             let progress = Progress {
                 synced: input.time()?,
@@ -268,8 +272,12 @@ impl Store {
         let id = change.id();
         let _locked = self.locks.lock(id as u64).await;
         let old = self.get(id);
-        let before = old.as_ref().map_or_else(|| change.emptied(), |old| old.group.clone());
-        let group = before.merged(change);
+        let purges = self.purges_of(&change.tenant);
+        let before = old.as_ref().and_then(|old| purged(old.group.clone(), &purges));
+        let before = before.unwrap_or_else(|| change.emptied());
+        let Some(group) = purged(before.merged(change), &purges) else {
+            return Ok(());
+        };
         let is_obsolete = old.is_none() && is_droppable(&group, self.progress().horizon);
         if group == before || is_obsolete {
             return Ok(());
@@ -314,6 +322,95 @@ impl Store {
         self.write(format!("{id:032x}"), Some(content)).await?;
         self.set(id, Some(entry));
         Ok(())
+    }
+
+    pub(super) fn note_purge(&self, purge: Purge) {
+        self.purges.lock().entry(purge.id).or_insert_with(|| Arc::new(purge));
+    }
+
+    fn purges_of(&self, tenant: &Tenant) -> Vec<Arc<Purge>> {
+        let purges = self.purges.lock();
+        purges.values().filter(|one| one.tenant == *tenant).cloned().collect()
+    }
+
+    /// Whether every noted purge is applied.
+    pub(super) fn is_purged(&self) -> bool {
+        self.purges_applied.load(SeqCst) == self.purges.lock().len()
+    }
+
+    /// Applies the noted purges to every group, and removes the files that could not be loaded.
+    pub(super) async fn apply_purges(self: &Arc<Self>) -> Result<(), String> {
+        if self.is_purged() {
+            return Ok(());
+        }
+        let store = self.clone();
+        let apply = async move {
+            let count = store.purges.lock().len();
+            // Wait for the changes that began before a purge was noted.
+            for lock in &store.locks.0 {
+                drop(lock.lock().await);
+            }
+            let files = store.on_disk(|fs, dir| fs.list(dir)).await?.unwrap_or_default();
+            let ids = Vec::from_iter(files.iter().filter_map(|file| Id::from_str_radix(&file.name, 16).ok()));
+            for id in ids {
+                store.purge_group(id).await?;
+            }
+            store.purges_applied.fetch_max(count, SeqCst);
+            Ok(())
+        };
+        detached(&self.env, apply).await?
+    }
+
+    async fn purge_group(&self, id: Id) -> Result<(), String> {
+        let (_locked, name) = (self.locks.lock(id as u64).await, format!("{id:032x}"));
+        let Some(old) = self.get(id) else {
+            return self.write(name, None).await;
+        };
+        let purges = self.purges_of(&old.group.tenant);
+        if purges.is_empty() {
+            return Ok(());
+        }
+        let Some(group) = purged(old.group.clone(), &purges) else {
+            self.write(name, None).await?;
+            self.set(id, None);
+            return Ok(());
+        };
+        let is_purged = |series: &[u8]| purges.iter().any(|purge| purge.selects(series));
+        if group == old.group {
+            // The file keeps the series that have left the group, also after their stale markers are written.
+            let path = name.clone();
+            let file = self.on_disk(move |fs, dir| fs.read(&dir.join(path))).await?;
+            let mut input = Input::new(file.as_deref().and_then(content_of).unwrap_or_default());
+            if Group::read(&mut input).is_ok() && !std::iter::from_fn(|| input.bytes().ok()).any(is_purged) {
+                return Ok(());
+            }
+        }
+        let mut ended = old.ended.lock().clone();
+        ended.retain(|series| !is_purged(series));
+        let (entry, content) = self.entry(group, ended);
+        entry.written.store(old.written.load(SeqCst), SeqCst);
+        self.write(name, Some(content)).await?;
+        self.set(id, Some(entry));
+        Ok(())
+    }
+
+    /// Reads from the directory. Returns `None` for what does not exist.
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn Fs, &Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<Option<T>, String> {
+        let (fs, dir) = (self.env.fs.clone(), self.dir.clone());
+        let result = self
+            .env
+            .spawn
+            .run_blocking("pushgateway", move || read(&*fs, &dir))
+            .await;
+        match result.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into())) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            result => result
+                .map(Some)
+                .map_err(|error| format!("cannot read the groups on disk: {error}")),
+        }
     }
 
     /// Removes the groups for which `is_unwanted` holds, without tombstones.
@@ -402,6 +499,16 @@ impl Store {
     }
 }
 
+/// Returns the content of a file, if its format and checksum are right.
+fn content_of(file: &[u8]) -> Option<&[u8]> {
+    let (sum, content) = file.strip_prefix(MAGIC)?.split_first_chunk::<8>()?;
+    (xxh3_64(content).to_le_bytes() == *sum).then_some(content)
+}
+
+fn purged(group: Group, purges: &[Arc<Purge>]) -> Option<Group> {
+    purges.iter().try_fold(group, |group, purge| purge.apply(group))
+}
+
 fn is_droppable(group: &Group, horizon: Timestamp) -> bool {
     !group.is_live() && group.newest().at < horizon - HORIZON_MARGIN
 }
@@ -460,6 +567,29 @@ mod tests {
         for seed in 0..10 {
             assert_eq!(open(&Arc::new(fs.power_loss(seed))).all()[0].group, push("a", NOW + 2));
         }
+    }
+
+    #[tokio::test]
+    async fn a_purged_group_leaves_no_file_and_returns_only_with_a_later_push() {
+        let fs = Arc::new(MemoryFs::new());
+        let store = open(&fs);
+        let purge = |id, job, until| Purge {
+            id,
+            tenant: Tenant::default(),
+            selectors: vec![vec![model::matcher::Matcher::equal("job", job)]],
+            range: model::time::TimeRange::new(0, until),
+            at: NOW,
+        };
+        for (id, job, until) in [(1, "a", NOW), (2, "purged in the past", NOW - 1)] {
+            store.merge(push(job, NOW - HOUR)).await.unwrap();
+            store.note_purge(purge(id, job, until));
+        }
+        store.apply_purges().await.unwrap();
+        store.merge(push("a", NOW - HOUR)).await.unwrap();
+        let groups = |store: &Store| Vec::from_iter(store.all().iter().map(|entry| entry.group.clone()));
+        assert_eq!(groups(&open(&fs)), [push("purged in the past", NOW - HOUR)]);
+        store.merge(push("a", NOW + 1)).await.unwrap();
+        assert!(groups(&store).contains(&push("a", NOW + 1)));
     }
 
     #[tokio::test]

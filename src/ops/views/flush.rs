@@ -1,7 +1,11 @@
 //! `/api/v1/admin/flush`: makes the whole ring upload its heads, so that a copy of the bucket has every sample.
 
 use super::{Views, error, success};
-use axum::{extract::State, http::StatusCode, response::Response};
+use axum::{
+    extract::State,
+    http::{StatusCode, Uri},
+    response::Response,
+};
 use config::reload;
 use membership::readers::Ring;
 use querier::cluster::{Outcome, Report, Topic};
@@ -85,7 +89,7 @@ pub(super) fn serve(views: &Views) {
     });
 }
 
-pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
+pub(super) async fn flush(State(views): State<Arc<Views>>, uri: Uri) -> Response {
     if !views.admin_api {
         return error(StatusCode::FORBIDDEN, "unavailable", DISABLED);
     }
@@ -130,7 +134,18 @@ pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
         ..summarize(outcomes, members, tolerated)
     };
     flushed.problems.extend(gaps);
-    success(flushed, Vec::new())
+    let allows_part = uri
+        .query()
+        .is_some_and(|query| query.split('&').any(|pair| pair == "partial_response=true"));
+    if !flushed.problems.is_empty() && !allows_part {
+        let text = format!(
+            "the bucket may still lack samples: {}; repeat the request, or accept that with ?partial_response=true",
+            flushed.problems.join("; ")
+        );
+        return error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &text);
+    }
+    let warnings = flushed.problems.clone();
+    success(flushed, warnings)
 }
 
 /// Merges the undo blocks that the members have staged. A deletion's undo blocks are complete once enough members have

@@ -49,6 +49,9 @@ const FINAL_AFTER_MS: i64 = 60_000;
 /// another bucket may know of a cancellation.
 const FINAL_ALONE_AFTER_MS: i64 = 7 * 24 * 3_600_000;
 
+/// How long the node that takes a purge normally needs to store it in the bucket, in milliseconds.
+const STORED_WITHIN_MS: i64 = 120_000;
+
 pub(super) struct State {
     /// Maps each request already read from the bucket to the id of its deletion, or to `None` if it is not meant for
     /// this node.
@@ -361,6 +364,10 @@ impl Deletions {
         // deletion also deletes.
         for (request, state) in deletions {
             let applied = self.ingester.apply_missed_deletion(request, state).await;
+            if request.is_purge() {
+                // The Pushgateway retries by itself, and writes nothing meanwhile.
+                drop(self.purge_groups(Some(request)).await);
+            }
             note(request, "deletion", applied.map_err(text));
         }
         for (request, corrections) in cancellations {
@@ -394,7 +401,12 @@ impl Deletions {
         let margin = if has_peer { FINAL_AFTER_MS } else { FINAL_ALONE_AFTER_MS };
         for record in self.ingester.deletion_records() {
             let (request, id, now) = (&record.request, record.request.id(), self.env.clock.now());
-            if let Some(local) = &record.uncovered {
+            self.ingester.discard_purged_uploads(id).await.map_err(text)?;
+            // Leave a purge that arrived in time to the node that is still storing it.
+            let is_due = |local: &&BTreeSet<Ulid>| {
+                !request.is_purge() || !local.is_empty() || now >= request.created().saturating_add(STORED_WITHIN_MS)
+            };
+            if let Some(local) = record.uncovered.as_ref().filter(is_due) {
                 self.gateway.extend_deletion(request, local).await?;
                 self.ingester.note_deletion_covered(id).await.map_err(text)?;
             }

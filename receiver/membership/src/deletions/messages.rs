@@ -1,8 +1,12 @@
 //! The JSON messages that members exchange about deletions.
 
 use super::{Deletions, text};
-use model::{admin::Cancellation, tenant::Tenant, time::Timestamp};
-use proto::peer::{Method, Topic};
+use model::{
+    admin::{Cancellation, Rest},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use proto::peer::{self, Method, Topic};
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
 use storage::bucket::{Decision, DeletionRequest, DeletionState};
@@ -50,8 +54,10 @@ pub(super) struct Padding {
 #[serde(default)]
 pub(super) struct Outcome {
     pub(super) series: u64,
-    /// Warnings about data that the deletion or cancellation could not be applied to.
-    pub(super) unreached: Vec<String>,
+    /// The two parts of a [`Rest`].
+    #[serde(rename = "unreached")]
+    undone: Vec<String>,
+    warnings: Vec<String>,
     /// Whether the receiving node also deleted from its own bucket. Only 0.5 reads it.
     bucket: bool,
     /// Always true. Without it, 0.5 warns that a purge was not carried out.
@@ -59,6 +65,13 @@ pub(super) struct Outcome {
     /// In the response to `List`: each matching deletion, and whether it is cancelled.
     pub(super) deletions: Vec<(DeletionRequest, bool)>,
     pub(super) digest: u64,
+}
+
+impl Outcome {
+    pub(super) fn rest(self) -> Rest {
+        let Self { undone, warnings, .. } = self;
+        Rest { undone, warnings }
+    }
 }
 
 impl Topic for Message {
@@ -75,33 +88,45 @@ impl Topic for Message {
 }
 
 impl Deletions {
-    pub(super) async fn send(&self, address: &str, message: &Message, timeout: Duration) -> Result<Outcome, String> {
-        let outcome = self.membership.client.call_within(address, message, timeout).await;
-        outcome.map_err(text)
+    pub(super) async fn send(
+        &self,
+        address: &str,
+        message: &Message,
+        timeout: Duration,
+    ) -> Result<Outcome, peer::Error> {
+        self.membership.client.call_within(address, message, timeout).await
     }
 
     pub(super) async fn respond(self: Arc<Self>, message: Message) -> Result<Outcome, String> {
-        if !self.settings.is_enabled {
-            return Err("it runs without --web.enable-admin-api".to_owned());
-        }
+        let (node, mut rest) = (self.ingester.replica(), Rest::default());
         let mut outcome = Outcome {
             recorded: true,
             ..Outcome::default()
         };
+        if let Err(reason) = self.check_enabled() {
+            // An error would tell the sender that this node applies the deletion later.
+            let Message::Delete { .. } = message else {
+                return Err(reason);
+            };
+            outcome.undone = vec![format!("{node} did not delete its copies: {reason}")];
+            return Ok(outcome);
+        }
         match message {
             Message::Delete { request, bucket, .. } => {
                 let (id, tenant) = (request.id(), request.tenant());
                 tracing::info!(deletion = %id, tenant, "deleting series at the request of another member");
-                let deleted = self.ingester.apply_deletion(&request).await.map_err(text)?;
-                (outcome.series, outcome.unreached, outcome.bucket) = (deleted.series, deleted.unreached, bucket);
+                let deleted = self.apply_here(&request).await.map_err(text)?;
+                (outcome.series, rest, outcome.bucket) = (deleted.series, deleted.rest, bucket);
                 if bucket {
-                    let stored = self.gateway.store_deletion_part(&request).await;
-                    outcome.unreached.extend(stored.unwrap_or_else(|reason| {
-                        let node = self.ingester.replica();
-                        vec![format!(
+                    match self.gateway.store_deletion_part(&request).await {
+                        Ok(stored) => {
+                            rest.add(stored);
+                            self.note_stored(&request).await;
+                        }
+                        Err(reason) => rest.undone.push(format!(
                             "{node} cannot delete from its bucket; repeat the request: {reason}"
-                        )]
-                    }));
+                        )),
+                    }
                 }
             }
             Message::Sync => _ = self.gateway.refresh().await.map_err(text)?,
@@ -113,14 +138,11 @@ impl Deletions {
                 let (id, tenant) = (request.id(), Tenant::new(request.tenant()).map_err(text)?);
                 tracing::info!(deletion = %id, %tenant, "cancelling a deletion at the request of another member");
                 let restored = self.ingester.restore_deletion(&request, decision.corrections.clone());
-                outcome.unreached = restored.await.map_err(text)?;
+                rest.undone = restored.await.map_err(text)?;
                 if bucket {
                     match self.gateway.cancel_deletion(&tenant, id, &decision).await? {
-                        Cancellation::Done(warnings) => outcome.unreached.extend(warnings),
-                        Cancellation::Refused(reason) => {
-                            let node = self.ingester.replica();
-                            outcome.unreached.push(format!("in the bucket of {node}, {reason}"));
-                        }
+                        Cancellation::Done(stored) => rest.add(stored),
+                        Cancellation::Refused(reason) => rest.undone.push(format!("in the bucket of {node}, {reason}")),
                         _ => {}
                     }
                 } else {
@@ -149,6 +171,7 @@ impl Deletions {
                 }
             }
         }
+        (outcome.undone, outcome.warnings) = (rest.undone, rest.warnings);
         Ok(outcome)
     }
 }
