@@ -1,6 +1,7 @@
 //! The admin API: deleting series, reclaiming their space and making snapshots. Disabled by default.
 
 mod dry_run;
+mod families;
 
 use super::{
     answer::{ApiError, ApiResponse, ApiResult, ErrorType},
@@ -8,7 +9,7 @@ use super::{
     lookup::selectors,
     params::{ApiRequest, FORM_BYTES_MAX, receive},
 };
-use crate::{dedup::ReadOptions, service::Querier};
+use crate::{dedup::ReadOptions, service::Querier, tenants::TenantSet};
 use ::http::{HeaderValue, StatusCode, header};
 use axum::{
     extract::{Request, State},
@@ -16,8 +17,9 @@ use axum::{
 };
 use dry_run::Affected;
 use model::{
-    admin::{Administer, Cancellation},
+    admin::{Administer, Cancellation, DeletionReport, Rest},
     matcher::Matcher,
+    metadata::Families,
     time::TimeRange,
 };
 use promql::format::quote;
@@ -63,11 +65,15 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: 
         ignored.push("nothing was deleted, because end is before start".to_owned());
         Default::default()
     } else {
+        let purge = match purge {
+            true => Some(emptied_families(&querier, &api_request, &selectors, range).await?),
+            false => None,
+        };
         admin.delete(&api_request.tenant, selectors, range, purge).await?
     };
     let (deletion, series) = (receipt.id.as_deref(), receipt.deleted.series);
     tracing::info!(tenant, deletion, series, "deleted series");
-    let mut response = empty_unless_warned(receipt.deleted.unreached);
+    let mut response = respond(receipt.deleted.rest, ErrorType::Internal, "the deletion is incomplete");
     // Send warnings as headers: a body would change the status 204 that existing clients expect.
     for warning in ignored {
         tracing::warn!(tenant, deletion, "delete_series: {warning}");
@@ -82,8 +88,31 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: 
     Ok(response)
 }
 
-/// Responds with 204 like Prometheus, or with 200 and a body if there are warnings. Clients accept any 2xx.
-fn empty_unless_warned(warnings: Vec<String>) -> Response {
+/// Returns the metric families whose metadata a purge erases.
+async fn emptied_families(
+    querier: &Querier,
+    api_request: &ApiRequest,
+    selectors: &[Vec<Matcher>],
+    range: TimeRange,
+) -> ApiResult<Families> {
+    let (tenant, selectors) = (&api_request.tenant, selectors.to_vec());
+    let may_hide = |report: &DeletionReport| !(report.is_cancelled || (report.is_purge && report.is_applied()));
+    let reports = enabled(querier)?.deletion_reports(tenant).await;
+    let has_hidden = reports.map_or(true, |reports| reports.iter().any(may_hide));
+    // A family is also kept by series that the credential may not read.
+    let select = querier.select_finest(&TenantSet::from(tenant.clone()), &as_stored(querier));
+    let search = async move { families::emptied(&*select, &selectors, range, has_hidden).await };
+    Ok(querier.lookup(tenant, search).await??)
+}
+
+/// Responds with an error of this `kind` that names what is undone. Otherwise responds with 204 like Prometheus, or with
+/// 200 and a body if there are warnings. Clients accept any 2xx.
+fn respond(Rest { undone, warnings }: Rest, kind: ErrorType, failure: &str) -> Response {
+    if !undone.is_empty() {
+        let text = format!("{failure}: {}", [undone, warnings].concat().join(". "));
+        tracing::warn!("{text}");
+        return ApiError::new(kind, text).into_response();
+    }
     if warnings.is_empty() {
         return StatusCode::NO_CONTENT.into_response();
     }
@@ -200,13 +229,15 @@ pub(super) async fn cancel_deletion(
     }
     let current = querier.select_of(&api_request.tenant, &as_stored(&querier), &api_request.limits);
     match admin.cancel_deletion(&api_request.tenant, id, current).await? {
-        Cancellation::Done(warnings) => {
+        Cancellation::Done(rest) => {
             tracing::info!(
                 tenant = api_request.tenant.as_str(),
                 deletion = id,
                 "cancelled a deletion"
             );
-            Ok(empty_unless_warned(warnings))
+            // Not a 5xx, which clients repeat: a repeat finds nothing to restore and succeeds.
+            let failure = "the deletion is cancelled, but not all of it is undone";
+            Ok(respond(rest, ErrorType::Execution, failure))
         }
         Cancellation::Refused(reason) => Err(ApiError::new(ErrorType::Execution, reason)),
         _ => Err(ApiError::parameter(
@@ -229,14 +260,17 @@ pub(super) async fn deletions(State(querier): State<Arc<Querier>>, api_request: 
         json.key("end").timestamp(request.range.max);
         let state = match report.is_cancelled {
             true => "cancelled",
-            false if request.pending_blocks > 0 || report.cancellable_until.is_some() => "pending",
-            false => "applied",
+            false if report.is_applied() => "applied",
+            false => "pending",
         };
         json.text_member("state", state);
         if let Some(until) = report.cancellable_until {
             json.key("cancellableUntil").timestamp(until);
         }
         json.key("purge").raw(if report.is_purge { "true" } else { "false" });
+        if !report.remains.is_empty() {
+            json.key("remains").strings(&report.remains);
+        }
         json.int_member("pendingBlocks", request.pending_blocks as i64).raw("}");
     }
     json.raw("]");
@@ -258,8 +292,16 @@ pub(super) async fn snapshot(State(querier): State<Arc<Querier>>, api_request: A
         let reason = format!("unable to parse boolean: strconv.ParseBool: parsing {text}: invalid syntax");
         ApiError::parameter("skip_head", reason)
     })?;
+    let rest = admin.beyond_snapshot(&api_request.tenant).await;
+    let lack = (!rest.is_empty()).then(|| format!("a snapshot of this node lacks {}", rest.join(", and ")));
+    if let Some(lack) = &lack
+        && !api_request.flag("partial_response", false)?
+    {
+        let text = format!("{lack}; use `narthex tools backup`, or accept that with partial_response=true");
+        return Err(ApiError::new(ErrorType::Execution, text));
+    }
     let name = admin.snapshot(&api_request.tenant, skip_head).await?;
-    let mut response = ApiResponse::new();
+    let mut response = ApiResponse::new().warned(Vec::from_iter(lack));
     response.json.raw("{").text_member("name", &name).raw("}");
     Ok(response)
 }

@@ -4,7 +4,7 @@ use crate::common::{api::Api, fleet};
 use futures::future::BoxFuture;
 use http::{Method, StatusCode};
 use model::{
-    admin::{AdminError, Administer, Deleted},
+    admin::{AdminError, Administer, Deleted, Rest},
     matcher::Matcher,
     tenant::Tenant,
     time::TimeRange,
@@ -18,7 +18,7 @@ use tracing_mutex::parkinglot::Mutex;
 #[derive(Default)]
 struct FakeAdmin {
     calls: Mutex<Vec<String>>,
-    unreached: Vec<String>,
+    rest: Rest,
     error: Option<AdminError>,
 }
 
@@ -42,7 +42,7 @@ impl Administer for FakeAdmin {
     ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
         let deleted = Deleted {
             series: 1,
-            unreached: self.unreached.clone(),
+            rest: self.rest.clone(),
         };
         self.record(
             format!("delete {tenant} {selectors:?} {}..{}", range.min, range.max),
@@ -221,15 +221,20 @@ async fn invalid_admin_requests_are_rejected_without_reaching_the_handler() {
 }
 
 #[tokio::test]
-async fn admin_api_warns_of_data_that_a_deletion_could_not_reach() {
-    let unreached = "block 01HQ… lies in the bucket".to_owned();
-    let fake = Arc::new(FakeAdmin {
-        unreached: vec![unreached.clone()],
-        ..FakeAdmin::default()
-    });
-    let reply = call(&api(&fake), Method::POST, PATHS[0]).await;
-    assert_eq!(reply.json()["warnings"], json!([unreached]));
+async fn a_deletion_warns_of_what_completes_later_and_fails_with_what_does_not() {
+    let delete = async |undone| {
+        let warnings = vec!["a member is down".to_owned()];
+        let fake = Arc::new(FakeAdmin {
+            rest: Rest { undone, warnings },
+            ..FakeAdmin::default()
+        });
+        call(&api(&fake), Method::POST, PATHS[0]).await
+    };
+    let reply = delete(Vec::new()).await;
+    assert_eq!(reply.json()["warnings"], json!(["a member is down"]));
     assert_eq!(reply.data(), json!({}));
+    let text = "the deletion is incomplete: a block is unreadable. a member is down";
+    (delete(vec!["a block is unreadable".to_owned()]).await).fails(500, "internal", text);
 }
 
 #[tokio::test]

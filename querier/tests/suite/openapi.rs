@@ -39,7 +39,7 @@ impl Administer for SucceedingAdmin {
         _id: &'a str,
         _current: Arc<dyn Select>,
     ) -> BoxFuture<'a, Result<Cancellation, AdminError>> {
-        Box::pin(async { Ok(Cancellation::Done(Vec::new())) })
+        Box::pin(async { Ok(Cancellation::Done(Default::default())) })
     }
 
     fn clean_tombstones<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {

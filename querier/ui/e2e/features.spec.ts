@@ -370,6 +370,12 @@ test("a purge of a time range needs the tenant's name", async ({ page }) => {
   await expect(row(page, "visits")).toContainText("purge");
   await expect(button(page, "Cancel…")).toHaveCount(0);
   expect(await (await cluster.call("t/purged/api/v1/query?query=visits")).text()).toContain(',"1"]');
+
+  // Series that are already deleted can be purged, although the preview finds none.
+  await page.getByLabel("Selector").fill("deleted_visits");
+  await page.getByLabel("Purge at once").check();
+  await button(page, "Preview").click();
+  await expect(button(page, "Delete…")).toBeEnabled();
 });
 
 test("a reader cannot open the deletions, and a phone has a menu", async ({ page }) => {

@@ -5,8 +5,8 @@ use super::{
     Verb::{Get, Post},
     cluster,
     parameters::{
-        AT, END, EVALUATION, HISTOGRAM_LAYOUT, LIMIT, LOOKBACK, MATCH, MERGING, METRIC, NO_EXAMPLE, QUERY, RESOLUTION,
-        SOURCES, START, STEP, TIMEOUT, parameter, repeated, required,
+        AT, END, EVALUATION, HISTOGRAM_LAYOUT, LIMIT, LOOKBACK, MATCH, MERGING, METRIC, NO_EXAMPLE, PARTIAL, QUERY,
+        RESOLUTION, SOURCES, START, STEP, TIMEOUT, parameter, repeated, required,
     },
     search,
     shapes::{self, Shape},
@@ -423,12 +423,15 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/admin/tsdb/snapshot",
         about: "Copies this process's blocks into a new directory under snapshots/ in the data directory. Needs \
              --web.enable-admin-api.",
-        parameters: &[&[parameter(
-            "skip_head",
-            Kind::Flag,
-            "Whether to omit data that is only in the head.",
-            "true",
-        )]],
+        parameters: &[&[
+            parameter(
+                "skip_head",
+                Kind::Flag,
+                "Whether to omit data that is only in the head.",
+                "true",
+            ),
+            PARTIAL,
+        ]],
         response: ResponseKind::Data(shapes::SNAPSHOT),
         ..ADMIN_CALL
     },

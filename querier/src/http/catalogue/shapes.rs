@@ -338,6 +338,7 @@ pub(super) const DELETIONS: Shape = Shape::List(&Shape::Object(&[
     always("state", Shape::Words(&["pending", "applied", "cancelled"])),
     sometimes("cancellableUntil", Shape::Number),
     always("purge", Shape::Flag),
+    sometimes("remains", TEXTS),
     always("pendingBlocks", Shape::Integer),
 ]));
 

@@ -16,6 +16,7 @@ interface Deletion {
   cancellableUntil?: number;
   purge: boolean;
   pendingBlocks: number;
+  remains?: string[];
 }
 
 type Affected = { series: number; samples: number; downsampledWindows: number; start?: number; end?: number };
@@ -107,7 +108,7 @@ function NewDeletion({ tenant, onDone }: Props) {
           <button type="submit" class="primary">
             Preview
           </button>
-          <button type="button" disabled={!reply?.data.series} onClick={() => setConfirming(true)}>
+          <button type="button" disabled={!reply || !(reply.data.series || draft.purge)} onClick={() => setConfirming(true)}>
             Delete…
           </button>
         </div>
@@ -130,7 +131,11 @@ function NewDeletion({ tenant, onDone }: Props) {
           onClose={() => setConfirming(false)}
         >
           <pre>{draft.selector}</pre>
-          <p>This deletes {describe(reply.data)}, and any that have arrived in the range since the preview.</p>
+          <p>
+            {reply.data.series
+              ? `This deletes ${describe(reply.data)}, and any that have arrived in the range since the preview.`
+              : "Queries find no matching samples. This erases those that are already deleted."}
+          </p>
           <Notices tone="warn" texts={reply.warnings} />
           <p>
             {draft.purge
@@ -160,10 +165,13 @@ function Requests({ tenant, onDone }: Props) {
               {
                 title: "State",
                 cell: (row) => (
-                  <Badge tone={TONES[row.state]}>
-                    {row.state}
-                    {row.purge && " purge"}
-                  </Badge>
+                  <>
+                    <Badge tone={TONES[row.state]}>
+                      {row.state}
+                      {row.purge && " purge"}
+                    </Badge>
+                    <Notices tone="warn" texts={row.remains} />
+                  </>
                 ),
               },
               { title: "Series", cell: (row) => <code title={row.id}>{row.selectors.join(" or ")}</code> },
