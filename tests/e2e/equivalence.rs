@@ -13,6 +13,7 @@ mod compaction;
 mod distributed;
 mod starts;
 mod exemplars;
+mod purge;
 
 use anyhow::{Context, ensure};
 use data::{DataSet, SELECTORS, promql};
