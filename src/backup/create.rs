@@ -30,6 +30,8 @@ use ulid::Ulid;
 /// The maximum number of times a backup starts over because a compactor removed blocks. Blocks are not copied twice.
 const ROUNDS_MAX: usize = 20;
 
+const REMEDIES: &str = "`tools bucket verify` names the remedies";
+
 /// What is known about the content of a block.
 enum State {
     Intact,
@@ -181,8 +183,7 @@ impl<'a> Backup<'a> {
         for meta in vanished_blocks(self.source, self.env.clock.now()).await? {
             let id = meta.ulid;
             if !self.manifest.blocks.contains_key(&id) {
-                let remedies = "`tools bucket verify` names the remedies";
-                (self.manifest.problems).push(format!("block {id} is missing from the source; {remedies}"));
+                (self.manifest.problems).push(format!("block {id} is missing from the source; {REMEDIES}"));
                 self.manifest.missing.push(meta);
             }
         }
@@ -309,6 +310,7 @@ impl<'a> Backup<'a> {
                 )),
                 State::Unknown => {}
             }
+            problems.extend(entry.losses.iter().map(|loss| format!("{loss}; {REMEDIES}")));
             let block = &listing.live[&id];
             entry.original = (block.health == Health::Intact).then(|| Stamp::of(&block.listing));
             let earlier = self.last.checked.get(&id).filter(|_| self.unread.blocks.contains(&id));
@@ -361,11 +363,13 @@ impl<'a> Backup<'a> {
                 _ => false,
             };
             if !is_replaced {
+                let mut kept = entry(earlier, meta);
                 if let (State::Intact, Ok(current)) = (&state, block.whole()) {
-                    self.update_deletions(meta, current).await?;
+                    self.update_records(meta, current).await?;
+                    kept.losses = current.open_losses();
                 }
                 self.note(id, &state, Some(earlier)).await?;
-                return Ok(Secured::Kept(entry(earlier, meta), state));
+                return Ok(Secured::Kept(kept, state));
             }
             tracing::warn!(block = %id, "the copy in the backup bucket is damaged; copying the block again");
         }
@@ -390,10 +394,12 @@ impl<'a> Backup<'a> {
         Ok(Secured::Copied(entry(block, meta), state))
     }
 
-    /// Records in the `copy` of a block the deletions that have since been found not to affect it. Otherwise a purge
-    /// would be pending again after a restore, and an expiry would remove the block without the delete delay.
-    async fn update_deletions(&self, copy: &BlockMeta, current: &BlockMeta) -> Result<()> {
+    /// Records in the `copy` of a block the losses that have since been accepted, and the deletions that were found not
+    /// to affect it. Otherwise a restore would open the loss or the purge again, and an expiry would remove the block
+    /// without the delete delay.
+    async fn update_records(&self, copy: &BlockMeta, current: &BlockMeta) -> Result<()> {
         let (mut updated, id) = (copy.clone(), copy.ulid);
+        updated.unknown.clone_from(&current.unknown);
         if let (Some(own), Some(current)) = (&mut updated.thanos, &current.thanos) {
             own.unknown.clone_from(&current.unknown);
         }

@@ -73,6 +73,9 @@ pub(crate) struct Entry {
     /// The block's first and last source, by which its samples are recognised if the copy is lost.
     #[serde(default)]
     pub(crate) sources: Vec<Ulid>,
+    /// The block's recorded losses that are not accepted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) losses: Vec<String>,
     /// The stamp of the block in the source, if the block was intact.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) original: Option<Stamp>,
@@ -109,6 +112,7 @@ impl Entry {
                 .flatten()
                 .copied()
                 .collect(),
+            losses: meta.open_losses(),
             original: None,
             copy: None,
         }

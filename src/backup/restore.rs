@@ -65,7 +65,7 @@ pub(crate) struct Report {
     pub(crate) tenants: BTreeSet<String>,
     pub(crate) warnings: Vec<String>,
     pub(crate) failures: Vec<String>,
-    /// Data that the backup has always lacked, so that a retry cannot restore it.
+    /// What is not restored, and would not be by repeating the command.
     pub(crate) shortfalls: Vec<String>,
 }
 
@@ -118,7 +118,7 @@ impl Restore<'_> {
         // Restore deletions before blocks, so that the target never serves deleted samples.
         self.restore_deletions(&tenants, &metas, &present, &mut report).await?;
         if !self.dry_run {
-            let exposed = undo::cover(&self.destination(&present), &copies, &mut report.warnings).await?;
+            let exposed = undo::cover(&self.destination(&present), &copies, &mut report.shortfalls).await?;
             blocks.retain(|(id, _)| !exposed.contains(id));
         }
         let arrived = Box::pin(self.restore_blocks(

@@ -113,7 +113,7 @@ pub(super) async fn begin(target: &dyn ObjectStore, needed: &Undo) -> Result<()>
 pub(super) async fn cover(
     target: &Target<'_>,
     copies: &[&BlockMeta],
-    warnings: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) -> Result<BTreeSet<Ulid>> {
     let (mut owners, mut exposed) = (BTreeMap::new(), BTreeSet::new());
     for path in objects::deletions(target.store).await? {
@@ -146,7 +146,7 @@ pub(super) async fn cover(
         let uncovered = Vec::from_iter(own.filter(|meta| !is_covered(meta)).map(|meta| meta.ulid));
         if extension.is_partial || !uncovered.is_empty() {
             let name = describe(parts[0]);
-            warnings.push(format!("{name} cannot be extended to all undo blocks; repeat it"));
+            problems.push(format!("{name} cannot be extended to all undo blocks; repeat it"));
         }
         exposed.extend(uncovered);
     }

@@ -137,19 +137,21 @@ struct ListedBlock {
     listing: BlockListing,
     /// The block's `meta.json`, or the reason why it could not be read.
     meta: Result<BlockMeta, String>,
+    /// Whether it has a `meta.json` that cannot be read. An upload or a deletion in progress has none.
+    is_unreadable: bool,
 }
 
 impl Options {
     pub(super) async fn list(self, env: &Env) -> anyhow::Result<ExitCode> {
         let (_, blocks) = find(&self, env).await?;
         print(self.output, &blocks.iter().map(row).collect::<Vec<_>>());
-        Ok(ExitCode::SUCCESS)
+        Ok(super::exit_code(!blocks.iter().any(|block| block.is_unreadable)))
     }
 
     pub(super) async fn inspect(self, env: &Env) -> anyhow::Result<ExitCode> {
         let (_, blocks) = find(&self, env).await?;
         print(self.output, &streams(&blocks));
-        Ok(ExitCode::SUCCESS)
+        Ok(super::exit_code(!blocks.iter().any(|block| block.is_unreadable)))
     }
 }
 
@@ -310,14 +312,20 @@ async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectSto
     let store = options.bucket.open(env)?;
     let listed = list_blocks(&*store).await?;
     let reads = listed.into_values().map(|listing| async {
+        let mut is_unreadable = false;
         let meta = match listing.is_complete() {
             true => read_meta(&*store, listing.ulid).await.map_err(|error| {
                 tracing::warn!(block = %listing.ulid, %error, "cannot read {META_FILE}");
+                is_unreadable = !error.is_not_found();
                 error.to_string()
             }),
             false => Err(format!("{META_FILE} is missing: the upload is not complete")),
         };
-        ListedBlock { listing, meta }
+        ListedBlock {
+            listing,
+            meta,
+            is_unreadable,
+        }
     });
     let mut blocks: Vec<ListedBlock> = futures::stream::iter(reads)
         .buffer_unordered(READS_IN_FLIGHT)

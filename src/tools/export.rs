@@ -104,6 +104,8 @@ enum Omit {
     Downsampled,
     /// Native histograms, which OpenMetrics cannot hold
     Histograms,
+    /// Times after the last block of a bucket
+    Recent,
 }
 
 impl Export {
@@ -170,6 +172,9 @@ impl Export {
             selectors: selectors(&self.selectors)?,
             range: TimeRange::new(start, end),
             tenant: self.tenant.clone(),
+            required_until: (self.end.or(self.start))
+                .filter(|_| !self.omit.contains(&Omit::Recent))
+                .map(|bound| bound.at(now)),
             requires_raw: !self.omit.contains(&Omit::Downsampled),
         })
     }

@@ -69,6 +69,7 @@ impl ImportMimir {
         for (id, dir) in &tenants {
             if is_deleted(&*source, id).await? {
                 say(format_args!("{id}: skipped, since the tenant is marked for deletion"));
+                failed += usize::from(!names.is_empty());
                 continue;
             }
             let name = names.get(id.as_str()).copied().unwrap_or(id);

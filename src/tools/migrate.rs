@@ -181,8 +181,7 @@ impl Migrate {
             Moment(range.min),
             Moment(range.max)
         ));
-        source.warn_of_omissions(range, self.end.is_none()).await;
-        let mut is_success = true;
+        let mut is_success = source.report_omissions(range, self.end.is_none()).await;
         if !self.verify_only {
             let writes = (!self.dry_run).then_some((&writes, self.concurrency.into()));
             is_success &= copy::copy(&source, writes, range, checkpoint).await?;

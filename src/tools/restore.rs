@@ -75,6 +75,9 @@ pub(crate) struct Restore {
     /// Where to write the limits file of the backup
     #[arg(long = "limits.file", value_name = "FILE", conflicts_with_all = ["min_time", "max_time", "tenant"])]
     limits_file: Option<PathBuf>,
+    /// Restore no limits. Otherwise limits in the backup need --server or --limits.file
+    #[arg(long, conflicts_with_all = ["list", "server"])]
+    no_limits: bool,
     /// Replace rule groups and limits that have changed since the backup
     #[arg(long, conflicts_with_all = ["min_time", "max_time"])]
     overwrite: bool,
@@ -152,7 +155,7 @@ impl Restore {
             }
         }
         let mut limits = 0;
-        if selection.has_settings() {
+        if selection.has_settings() && !self.no_limits {
             limits += self.restore_limits_file(&manifest.limits, env, &mut report);
             let restored = self
                 .restore_ring_limits(&manifest.limits, &selection, &mut report)
@@ -250,7 +253,8 @@ impl Restore {
             }
             (None, Some(_)) => report.failures.push("the backup has no limits file".to_owned()),
             (Some(_), None) if self.tenant.is_empty() => {
-                (report.warnings).push("the backup has a limits file; --limits.file writes it".to_owned());
+                let hint = "the backup has a limits file; --limits.file writes it, and --no-limits leaves it out";
+                report.shortfalls.push(hint.to_owned());
             }
             (_, None) => {}
             (Some(text), Some(path)) => match env.fs.read(path) {
@@ -286,8 +290,9 @@ impl Restore {
             return Ok(0);
         }
         let Some(server) = &self.server else {
-            let hint = "the backup has limits of the ring; repeat the restore with --server once the ring runs";
-            report.warnings.push(hint.to_owned());
+            let hint = "the backup has limits of the ring; repeat the restore with --server once the ring runs, or \
+                        leave them out with --no-limits";
+            report.shortfalls.push(hint.to_owned());
             return Ok(0);
         };
         let client = self.credentials.client(server, RING_TIMEOUT)?;

@@ -59,7 +59,7 @@ enum Reading {
 }
 
 impl Rewrite {
-    /// Runs the rewrite. The exit code is 1 if a downsampled block keeps samples that were to be changed.
+    /// Runs the rewrite. The exit code is 1 if another block keeps samples that were to be changed.
     pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let rewrite = self.parse(env)?;
         let (store, dir) = (self.bucket.open(env)?, TempDir::new(env));
@@ -132,9 +132,10 @@ impl Rewrite {
                 Err(error) => format!("cannot be checked ({error})"),
             };
             eprintln!(
-                "warning: block {copy} covers the same time and {problem}. Queries and compactions bring its samples \
-                 back unless you also rewrite it with --id={copy}"
+                "block {copy} covers the same time and {problem}. Queries and compactions bring its samples back \
+                 unless you also rewrite it with --id={copy}"
             );
+            code = ExitCode::FAILURE;
         }
         if rewrite.dry_run {
             say("dry run: nothing changed; add --no-dry-run to apply");

@@ -140,6 +140,7 @@ impl Replicate {
                 if let Some(reason) = damage {
                     bail!("it is damaged in the source: {reason}");
                 }
+                ensure!(meta.open_losses().is_empty(), "{}", meta.open_losses().join("; "));
                 ensure!(
                     !policies.iter().any(|policy| policy.expires(meta, now)),
                     "it is past the retention of the target's compactor"

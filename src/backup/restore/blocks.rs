@@ -46,7 +46,7 @@ impl Restore<'_> {
         report.present += plan.present.len();
         let mut arrived = BTreeSet::from_iter(plan.present);
 
-        let is_announced = self.announce(&plan.copies, stored, report).await?;
+        let is_announced = self.announce(&plan.copies, (stored, present), report).await?;
         if !plan.copies.is_empty() && policies.iter().any(|policy: &RetentionNotice| policy.limits_size) {
             let text =
                 "a running compactor has --retention.size, and expires the oldest blocks again if they do not fit";
@@ -67,7 +67,7 @@ impl Restore<'_> {
                     report
                         .shortfalls
                         .extend(damage.map(|reason| format!("block {id} was damaged when it was backed up: {reason}")));
-                    report.warnings.extend(meta.open_losses());
+                    report.shortfalls.extend(meta.open_losses());
                     self.check_retention(meta, &BTreeSet::new(), &policies, report);
                     report.blocks.push(self.manifest.blocks[&id].clone());
                     arrived.insert(id);
@@ -125,15 +125,20 @@ impl Restore<'_> {
 
     /// Makes readers of the target warn of `copies` until they arrive, and of the selected blocks that the backup
     /// lacks. Returns whether it has announced any.
-    async fn announce(&self, copies: &[Ulid], stored: &Inventory, report: &mut Report) -> Result<bool> {
+    async fn announce(
+        &self,
+        copies: &[Ulid],
+        (stored, present): (&Inventory, &Inventory),
+        report: &mut Report,
+    ) -> Result<bool> {
         let meta = |id: &Ulid| stored.blocks.get(id)?.meta.as_ref().ok();
         let lost = copies.iter().filter(|id| meta(id).is_none());
         let lost = Vec::from_iter(lost.filter_map(|id| self.manifest.blocks[id].outline(*id)));
         let mut missing = Vec::from_iter(&self.manifest.missing);
-        missing.retain(|meta| self.selection.has_block(&Entry::new(meta, 0)));
-        let warning =
+        missing.retain(|meta| self.selection.has_block(&Entry::new(meta, 0)) && !present.holds(meta));
+        let lack =
             |meta: &&BlockInfo| format!("the backup lacks block {}, which its source should have had", meta.ulid);
-        report.warnings.extend(missing.iter().map(warning));
+        report.shortfalls.extend(missing.iter().map(lack));
         let expected = Vec::from_iter(
             copies
                 .iter()

@@ -5,11 +5,12 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use config::Secret;
 use model::env::Env;
+use object_store::ObjectStore;
 use serde_json::json;
 use std::{path::PathBuf, process::ExitCode};
 use storage::{
     block::BlockInfo,
-    bucket::{list_block, mark_for_deletion},
+    bucket::{list_block, mark_for_deletion, read_meta},
     compact::{BlockEditor, CompactError, Outcome, Repair, file_problems, missing_successors, recover_metas},
 };
 use ulid::Ulid;
@@ -76,7 +77,7 @@ impl Verify {
             .filter(|block| self.repair && is_chosen(block) && block.meta.is_err())
         {
             // Tell damage from a request that failed.
-            match storage::bucket::read_meta(&*store, block.listing.ulid).await {
+            match read_meta(&*store, block.listing.ulid).await {
                 Err(error @ storage::bucket::BucketError::Store { .. }) if !error.is_not_found() => {
                     return Err(error.into());
                 }
@@ -121,7 +122,7 @@ impl Verify {
             {
                 // Earlier repairs may have changed the bucket.
                 (editor, block.listing) = (open(store.clone()).await?, list_block(&*store, ulid).await?);
-                finding = self.repair(block, problem, &editor, copy.as_ref()).await;
+                finding = self.repair(block, problem, (&editor, &*store), copy.as_ref()).await;
             } else if finding.is_ok()
                 && let Some(losses) = self.losses(block, &editor, copy.as_ref()).await?
             {
@@ -186,14 +187,14 @@ impl Verify {
                 }
                 Ok(new) => ulid = new.map_or(ulid, |new| new.ulid),
                 // The repair of another block has replaced this one.
-                Err(CompactError::Obsolete) => {}
+                Err(CompactError::Obsolete) => return Ok(None),
                 Err(error) => return Ok(Some(Err(format!("{losses}; repair failed: {error}")))),
             }
         }
         if self.accept_loss {
             editor.accept_losses(ulid).await?;
         }
-        Ok(Some(Ok(format!("{losses}; {}", self.prospect()))))
+        Ok(Some(self.loss(&losses)))
     }
 
     async fn vanished(
@@ -203,26 +204,27 @@ impl Verify {
         copy: Option<&BlockEditor>,
     ) -> anyhow::Result<Finding> {
         let (from, to) = (shown(meta.min_time), shown(meta.max_time));
-        let mut text = format!("vanished with samples from {from} to {to}; ");
+        let mut text = format!("vanished with samples from {from} to {to}");
         if let Some(copy) = copy {
             match editor.repair_vanished(meta, copy).await {
-                Ok(_) => return Ok(Ok(text + "replaced without loss")),
-                Err(CompactError::Refused(reason)) => text += &format!("repair failed: {reason}; "),
-                Err(error) => return Ok(Err(format!("{text}repair failed: {error}"))),
+                Ok(_) => return Ok(Ok(text + "; replaced without loss")),
+                Err(CompactError::Refused(reason)) => text += &format!("; repair failed: {reason}"),
+                Err(error) => return Ok(Err(format!("{text}; repair failed: {error}"))),
             }
         }
-        text += self.prospect();
-        if !self.accept_loss {
-            return Ok(Err(text));
+        if self.accept_loss {
+            editor.accept_vanished(meta).await?;
         }
-        editor.accept_vanished(meta).await?;
-        Ok(Ok(text))
+        Ok(self.loss(&text))
     }
 
-    fn prospect(&self) -> &'static str {
+    /// The finding for samples that stay lost.
+    fn loss(&self, text: &str) -> Finding {
         match self.accept_loss {
-            true => "the loss is accepted",
-            false => "queries fail until `tools restore` or `verify --repair --accept-loss`",
+            true => Ok(format!("{text}; the loss is accepted")),
+            false => Err(format!(
+                "{text}; queries fail until `tools restore` or `verify --repair --accept-loss`"
+            )),
         }
     }
 
@@ -247,7 +249,7 @@ impl Verify {
         &self,
         block: &ListedBlock,
         problem: &str,
-        editor: &BlockEditor,
+        (editor, store): (&BlockEditor, &dyn ObjectStore),
         copy: Option<&BlockEditor>,
     ) -> Finding {
         if block.listing.is_marked_for_deletion() {
@@ -255,7 +257,15 @@ impl Verify {
         }
         let old = block.meta.as_ref()?;
         let remedy = match editor.repair_from(old.ulid, copy, self.accept_loss).await {
-            Ok(Repair::Healed(new)) => format!("replaced by {new} without loss"),
+            Ok(Repair::Healed(new)) => {
+                let meta = read_meta(store, new).await.map_err(|error| error.to_string())?;
+                if let Some(loss) = meta.open_losses().first() {
+                    return Err(format!(
+                        "{problem}; replaced by {new}, but {loss}, so repeat the repair"
+                    ));
+                }
+                format!("replaced by {new} without loss")
+            }
             Ok(Repair::Discarded) => "marked for deletion, the compactor downsamples it again".to_owned(),
             Ok(Repair::Restored(1)) => {
                 "restored from its parent, so repeat any `rewrite` or `restore` of that".to_owned()
@@ -265,11 +275,11 @@ impl Verify {
             }
             Ok(Repair::Salvaged(Outcome::Written(new))) => {
                 let (before, after) = (old.stats.num_samples, new.stats.num_samples);
-                format!(
-                    "replaced by {} with {after} of {before} samples; {}",
-                    new.ulid,
-                    self.prospect()
-                )
+                let remedy = format!("replaced by {} with {after} of {before} samples", new.ulid);
+                if self.accept_loss || !new.open_losses().is_empty() {
+                    return self.loss(&format!("{problem}; {remedy}"));
+                }
+                remedy
             }
             Ok(_) => "nothing was readable, marked for deletion".to_owned(),
             Err(error) => return Err(format!("{problem}; repair failed: {error}")),

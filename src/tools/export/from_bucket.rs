@@ -4,7 +4,7 @@ use super::{
     progress,
     selection::{Progress, Selected, Selection, report_omitted},
 };
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use model::{
     env::Env,
     external::COPY_LABEL,
@@ -52,10 +52,15 @@ pub(super) async fn select(
         bail!("the bucket has no readable block of the tenant {tenant}; --tenant may be one of {others:?}");
     };
     if newest < selection.range.max {
-        tracing::warn!(
+        let text = format!(
             "the tenant's blocks end at {}; use --server for samples that are not uploaded yet",
             Moment(newest)
         );
+        ensure!(
+            selection.required_until.is_none_or(|until| until <= newest),
+            "{text}, or --omit=recent to go without them"
+        );
+        tracing::warn!("{text}");
     }
 
     let (mut names, found) = (BTreeSet::new(), progress::counter("listing {human_pos} series"));

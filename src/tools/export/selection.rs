@@ -5,7 +5,7 @@ use model::{
     matcher::Matcher,
     select::SeriesSet,
     tenant::Tenant,
-    time::{Moment, TimeRange},
+    time::{Moment, TimeRange, Timestamp},
 };
 use std::collections::BTreeSet;
 
@@ -14,6 +14,8 @@ pub(super) struct Selection {
     pub(super) selectors: Vec<Vec<Matcher>>,
     pub(super) range: TimeRange,
     pub(super) tenant: Option<Tenant>,
+    /// The latest time that the user has named. A bucket must reach it.
+    pub(super) required_until: Option<Timestamp>,
     /// Whether samples that exist only in downsampled form are an error.
     pub(super) requires_raw: bool,
 }

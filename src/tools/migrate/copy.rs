@@ -98,7 +98,8 @@ pub(super) async fn copy(
     ));
     if let Some(end) = downsampled {
         say(format_args!(
-            "not copied: times up to {}, of which the source has only downsampled data",
+            "failed: up to {}, the source has only downsampled data; `tools bucket replicate` copies that, and --start \
+             leaves it out",
             Moment(end)
         ));
     }
@@ -127,7 +128,7 @@ pub(super) async fn copy(
     if samples == 0 {
         say("failed: the source has no samples; check --from, --tenant, --match and the time range");
     }
-    Ok(writer.rejected == 0 && unreadable.is_none() && samples > 0)
+    Ok(writer.rejected == 0 && unreadable.is_none() && downsampled.is_none() && samples > 0)
 }
 
 struct Writer<'a> {

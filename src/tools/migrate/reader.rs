@@ -98,7 +98,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Finds the time of the oldest raw sample up to `end`, by bisection.
+    /// Finds the time of the oldest raw sample up to `end`, by bisection. If downsampled data precedes it, returns a time
+    /// in that, so that the copy reports it.
     pub(super) async fn oldest(&self, end: Timestamp) -> Result<Option<Timestamp>> {
         let (mut low, mut high) = (0, end + 1);
         while low < high {
@@ -110,18 +111,16 @@ impl<'a> Reader<'a> {
             }
         }
         let before = TimeRange::new((low - DAY_MS).max(0), (low - 1).max(0));
-        let before = self.endpoint.retrying(async || self.read(before).await).await?;
-        if !before.downsampled.is_empty() {
-            tracing::warn!(
-                "before {}, the source has only downsampled data; `tools bucket replicate` copies that",
-                Moment(low)
-            );
+        let earlier = self.endpoint.retrying(async || self.read(before).await).await?;
+        if !earlier.downsampled.is_empty() {
+            low = before.min;
         }
         Ok((low <= end).then_some(low))
     }
 
-    /// Warns of the samples that Narthex would reject, and that the default selector or the default end leaves out.
-    pub(super) async fn warn_of_omissions(&self, range: TimeRange, is_default_end: bool) {
+    /// Reports the samples that Narthex would reject, and that the default selector or the default end leaves out.
+    /// Returns whether `range` has none.
+    pub(super) async fn report_omissions(&self, range: TimeRange, is_default_end: bool) -> bool {
         let now = self.endpoint.env.clock.now();
         let future = TimeRange::new(now + CLOCK_SKEW_MS, now + 7 * DAY_MS);
         if is_default_end && self.has_samples(&self.selection, future).await.is_ok_and(|found| found) {
@@ -131,12 +130,16 @@ impl<'a> Reader<'a> {
             texts: vec![r#"{__name__=""}"#.to_owned()],
             ..Selection::default()
         };
-        if self.api == Api::Export
+        let has_nameless = self.api == Api::Export
             && self.selection.texts == [ALL_SERIES]
-            && self.has_samples(&nameless, range).await.is_ok_and(|found| found)
-        {
-            tracing::warn!("the source has series without a metric name, which are neither copied nor compared");
+            && self.has_samples(&nameless, range).await.is_ok_and(|found| found);
+        if has_nameless {
+            tracing::error!(
+                "the source has series without a metric name, which are neither copied nor compared; \
+                 --match='{{__name__=~\".+\"}}' leaves them out"
+            );
         }
+        !has_nameless
     }
 
     pub(super) async fn read(&self, range: TimeRange) -> Result<Spool, Failure> {

@@ -94,16 +94,16 @@ impl Flags {
             tracing::error!("{rule} failed {count} times, first {first}");
         }
         for (rule, (count, last)) in &progress.skipped {
-            tracing::warn!(
+            tracing::error!(
                 "{rule} was skipped {count} times, last {last}; backfill that first, as with an earlier --start"
             );
         }
         outcome.map_err(|error| anyhow!("{error:#}\nto resume, run again with --start {}", Moment(progress.next)))?;
         ensure!(
-            progress.failures.is_empty(),
-            "some evaluations failed; those that do not depend on them are stored"
+            progress.failures.is_empty() && progress.skipped.is_empty(),
+            "some evaluations failed or were skipped; those that do not depend on them are stored"
         );
-        if progress.written + progress.present == 0 && progress.skipped.is_empty() {
+        if progress.written + progress.present == 0 {
             tracing::warn!("the rules returned no series; check --tenant and the time range");
         }
         Ok(())
