@@ -13,11 +13,11 @@ pub mod settings;
 mod budget;
 mod notices;
 mod backup_guard;
+mod backup;
 mod mimir;
 pub mod server;
 pub mod ops;
 pub mod assemble;
-mod backup;
 pub mod tools;
 pub mod cli;
 

@@ -5,16 +5,26 @@ use super::{
     local::Local,
     tsdb::{DELETED_AFTER_UPLOAD, convert, lock_data_dir},
 };
+use crate::backup::{
+    deletions::{Target, may_match},
+    inventory::Inventory,
+};
 use anyhow::{Context as _, Result, ensure};
-use model::{env::Fs, external::TENANT_LABEL, tenant::Tenant};
+use ingest::Ingester;
+use model::{
+    env::Fs,
+    external::TENANT_LABEL,
+    tenant::Tenant,
+    time::{BLOCK_RANGE_MS, TimeRange, Timestamp},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::ErrorKind,
     path::{Path, PathBuf},
 };
 use storage::{
-    block::META_FILE,
-    bucket::{ObjectStore, UploadError, upload_block_as},
+    block::{BlockMeta, META_FILE},
+    bucket::{BlockDeletions, ObjectStore, UploadError, list_deletion_states, upload_block_described},
     prometheus::Import,
 };
 use ulid::Ulid;
@@ -120,7 +130,9 @@ impl Build<'_> {
 
     /// Uploads the data of each directory that has changed since its last import. It can be interrupted at any time.
     pub(super) async fn import_thanos_data(&self, found: Vec<(Tenant, PathBuf)>, local: &Local) -> Result<()> {
-        let (Some(bucket), Some(gateway), false) = (&local.bucket, &local.gateway, found.is_empty()) else {
+        let (Some(bucket), Some(gateway), Some(ingester), false) =
+            (&local.bucket, &local.gateway, &local.ingester, found.is_empty())
+        else {
             return Ok(());
         };
         let (fs, state_dir) = (&*self.env.fs, self.settings.data_dir.join(STATE_DIR));
@@ -146,7 +158,7 @@ impl Build<'_> {
                 labels.insert(TENANT_LABEL.to_owned(), tenant.to_string());
             }
             tracing::info!(%tenant, "importing {}", dir.display());
-            let blocks = self.import_tsdb(&tenant, &dir, labels, &**bucket).await;
+            let blocks = self.import_tsdb(&tenant, &dir, labels, (&**bucket, ingester)).await;
             let blocks = blocks.with_context(|| format!("import {}; the next start resumes", dir.display()))?;
             storage::file::replace(fs, &state, listing.as_bytes())
                 .with_context(|| format!("write {}", state.display()))?;
@@ -170,7 +182,7 @@ impl Build<'_> {
         tenant: &Tenant,
         dir: &Path,
         labels: BTreeMap<String, String>,
-        bucket: &dyn ObjectStore,
+        (bucket, ingester): (&dyn ObjectStore, &Ingester),
     ) -> Result<usize> {
         let (fs, work) = (&*self.env.fs, self.settings.data_dir.join("import"));
         if fs.list(&work).is_ok() {
@@ -190,7 +202,7 @@ impl Build<'_> {
             labels: labels.clone(),
         };
         let mut blocks = Vec::new();
-        let (head, summary) = convert(&job, |block| {
+        let (head, summary) = convert(&job, &labels, |block| {
             // Tombstones are not uploaded, so a block with deletions is rewritten first.
             let (id, has_deletions) = (block.meta().ulid, !block.tombstones().is_empty());
             match (uploaded.contains(&id), has_deletions) {
@@ -206,15 +218,46 @@ impl Build<'_> {
             "{}; move what is damaged out of the directory",
             head.unreadable.join("; ")
         );
-        // WAL damage does not fail the import: a crash can leave the last record incomplete, and Thanos discards it
-        // too.
         for damage in &head.head.damage {
             tracing::error!(%tenant, "skipped a damaged part of the WAL in {}: {damage}", dir.display());
         }
+        let (now, mut loss) = (self.env.clock.now(), None);
+        if head.head.damage.len() > head.head.torn_writes {
+            // The lost samples may be older or newer than all that can be read.
+            let oldest = head
+                .head
+                .span
+                .map(|(oldest, _)| oldest.min(now).saturating_sub(BLOCK_RANGE_MS));
+            let range = TimeRange::new(oldest.unwrap_or(Timestamp::MIN), now);
+            let id = ingester
+                .record_imported_loss(tenant, range)
+                .context("record the loss")?;
+            // With three copies, the ring repairs the loss.
+            let has_peers = self.settings.ring_file.is_some() || !self.settings.cluster_join.is_empty();
+            loss = (!has_peers || self.settings.cluster_replication_factor < 3).then_some((id, range));
+        }
         blocks.extend(head.blocks.iter().map(|meta| work.join(meta.ulid.to_string())));
         let source = if self.imports_as_ruler() { "ruler" } else { "receive" };
+        let deletions = list_deletion_states(bucket).await?;
+        let target = Target {
+            env: &self.env,
+            store: bucket,
+            present: &Inventory::default(),
+            default_tenant: self.default_tenant.as_str(),
+        };
         for block in &blocks {
-            match upload_block_as(bucket, fs, block, labels.clone(), source, self.env.clock.now()).await {
+            let mut meta = BlockMeta::read(fs, block)?;
+            let thanos = meta.thanos.get_or_insert_default();
+            (thanos.version, thanos.labels, thanos.source) = (1, labels.clone(), source.to_owned());
+            if let Some((id, range)) =
+                loss.filter(|(_, range)| block.starts_with(&work) && range.overlaps(meta.range()))
+            {
+                let lost = range.intersect(meta.range());
+                meta.add_receiver_loss(id, lost);
+            }
+            let has_series = |pending: &BlockDeletions| may_match(&self.env, block, pending);
+            target.apply((&deletions, &[]), &[&meta], has_series).await?;
+            match upload_block_described(bucket, fs, block, meta, now).await {
                 Ok(_) | Err(UploadError::Another(_)) => {}
                 Err(error) => return Err(error).context(format!("upload {}", block.display())),
             }

@@ -19,9 +19,10 @@ pub(crate) const DELETED_AFTER_UPLOAD: &str =
     "it was uploaded before samples were deleted from it; repeat the deletion in Narthex";
 
 /// Converts a Prometheus data directory: writes the samples of its head as new blocks, and writes copies of the
-/// existing blocks that `select` asks for.
+/// existing blocks that `select` asks for. The IDs of the new blocks depend on their samples and on `identity`.
 pub(crate) fn convert(
     job: &Import<'_>,
+    identity: &BTreeMap<String, String>,
     mut select: impl FnMut(&Block) -> Result<bool, String>,
 ) -> anyhow::Result<(Imported, Summary)> {
     let mut decompressor = Decompressor::default();
@@ -33,7 +34,7 @@ pub(crate) fn convert(
         let unpacked = decompressor.decompress(encoding, bytes, RECORD_BYTES_MAX);
         unpacked.ok().map(<[u8]>::to_vec)
     };
-    let new_id = |window, series: &[_]| block_id(&job.labels, window, series);
+    let new_id = |window, series: &[_]| block_id(identity, window, series);
     Ok(job.run_selected(&mut select, &new_id, &mut decompress)?)
 }
 

@@ -5,13 +5,22 @@
 //! deletion) is written for them.
 
 use super::inventory::Inventory;
-use anyhow::{Result, anyhow};
-use model::{env::Env, tenant::Tenant};
+use anyhow::{Result, anyhow, ensure};
+use futures::executor::block_on;
+use model::{
+    env::Env,
+    select::{Select as _, SelectRequest},
+    tenant::Tenant,
+};
 use object_store::ObjectStore;
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
 use storage::{
-    block::BlockMeta,
-    bucket::{DELETIONS_DIR, DeletionRequest, DeletionState, StoredDeletion, write_deletion},
+    block::{Block, BlockMeta, extras::EXEMPLARS_FILE},
+    bucket::{BlockDeletions, DELETIONS_DIR, DeletionRequest, DeletionState, StoredDeletion, write_deletion},
     gateway::{GatewaySettings, part_for_copies},
 };
 use ulid::Ulid;
@@ -24,6 +33,17 @@ pub(crate) fn in_force(stored: &[StoredDeletion]) -> BTreeMap<Ulid, Vec<&Deletio
         parts.push(&*stored.request);
     }
     deletions
+}
+
+/// Fails unless `stored` has each deletion in `undone`.
+pub(crate) fn check_known(stored: &[StoredDeletion], undone: &[Ulid]) -> Result<()> {
+    for id in undone {
+        ensure!(
+            stored.iter().any(|stored| stored.request.deletion_id() == *id),
+            "the bucket has no deletion {id}; /api/v1/admin/tsdb/deletions lists them"
+        );
+    }
+    Ok(())
 }
 
 /// Returns whether all of the block's source blocks were created no later than the deletion request.
@@ -74,11 +94,24 @@ pub(crate) struct Extension {
     part: Option<DeletionRequest>,
     /// The number of additional blocks that the deletion will cover.
     pub(crate) covered: usize,
-    /// Whether some blocks cannot safely be covered, and so may keep deleted samples.
-    pub(crate) is_partial: bool,
+    /// The blocks that cannot safely be covered, and so may keep deleted samples.
+    exposed: Vec<Ulid>,
+}
+
+/// The outcome of [`Target::apply`].
+#[derive(Default)]
+pub(crate) struct Applied {
+    /// A note for each deletion that hides samples of the blocks.
+    pub(crate) notes: BTreeSet<String>,
+    /// The blocks that must not be added, with the reason.
+    pub(crate) refused: BTreeMap<Ulid, String>,
 }
 
 impl Extension {
+    pub(crate) fn is_partial(&self) -> bool {
+        !self.exposed.is_empty()
+    }
+
     pub(super) fn covers(&self, meta: &BlockMeta) -> bool {
         self.part.as_ref().is_some_and(|part| part.covers(meta))
     }
@@ -86,7 +119,7 @@ impl Extension {
 
 impl Target<'_> {
     /// Plans how to extend a deletion, which consists of the requests `parts`, so that it also applies to `blocks`.
-    /// These blocks hold only samples written before the deletion.
+    /// It spares the samples with timestamps after the deletion.
     pub(crate) fn plan(&self, parts: &[&DeletionRequest], blocks: &[&BlockMeta]) -> Result<Extension> {
         if blocks.is_empty() {
             return Ok(Extension::default());
@@ -104,9 +137,11 @@ impl Target<'_> {
         settings.default_tenant = Tenant::new(owner.unwrap_or(self.default_tenant))?;
         let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());
         let known = Vec::from_iter(known.iter().map(|meta| &***meta));
+        let end = parts.iter().map(|part| part.written_range().max).max();
         let plan = |blocks: &[&BlockMeta]| {
             let blocks = Vec::from_iter(blocks.iter().map(|meta| &***meta));
-            part_for_copies(parts, &blocks, &known, &settings, random).map_err(|reason| anyhow!(reason))
+            let part = part_for_copies(parts, &blocks, &known, &settings, random).map_err(|reason| anyhow!(reason))?;
+            anyhow::Ok(part.zip(end).map(|(part, end)| part.ending_at(end)))
         };
         let Some(all) = plan(blocks)? else {
             return Ok(Extension::default());
@@ -126,8 +161,49 @@ impl Target<'_> {
         Ok(Extension {
             part: plan(&safe)?,
             covered: safe.len(),
-            is_partial: !others.is_empty(),
+            exposed: others.iter().map(|meta| meta.ulid).collect(),
         })
+    }
+
+    /// Makes the `deletions`, except the `undone` ones, apply to `blocks` that come from elsewhere and are about to be
+    /// added. `has_series` may rule out that the selectors match a series of those blocks.
+    pub(crate) async fn apply(
+        &self,
+        (deletions, undone): (&[StoredDeletion], &[Ulid]),
+        blocks: &[&BlockMeta],
+        has_series: impl Fn(&BlockDeletions) -> bool,
+    ) -> Result<Applied> {
+        let mut applied = Applied::default();
+        // A request without terms is meant only for the blocks that it names.
+        for (id, parts) in in_force(deletions)
+            .into_iter()
+            .filter(|(_, parts)| parts[0].has_terms())
+        {
+            let (name, flag) = (describe(parts[0]), format!("--undo-deletion={id}"));
+            let is_covered = |meta: &&&BlockMeta| parts.iter().any(|part| part.is_pending_for(meta));
+            let mut covered = blocks.iter().filter(is_covered);
+            if undone.contains(&id) {
+                let reason = format!("{name} names it, so only `tools restore {flag}` brings its samples back");
+                applied.refused.extend(covered.map(|meta| (meta.ulid, reason.clone())));
+                continue;
+            }
+            let (extension, mut is_affected) = (self.plan(&parts, blocks)?, false);
+            let part = Vec::from_iter(extension.part.clone().map(Arc::new));
+            for meta in blocks.iter().filter(|meta| extension.covers(meta)) {
+                is_affected = is_affected || has_series(&BlockDeletions::new(&part, meta)?);
+            }
+            if is_affected {
+                self.extend(&extension).await?;
+            }
+            if is_affected || covered.next().is_some() {
+                (applied.notes).insert(format!(
+                    "{name} applies to the new blocks too; {flag} gets its samples back"
+                ));
+            }
+            let reason = format!("{name} cannot be applied to it; {flag} adds it with the deleted samples");
+            (applied.refused).extend(extension.exposed.iter().map(|id| (*id, reason.clone())));
+        }
+        Ok(applied)
     }
 
     pub(crate) async fn extend(&self, extension: &Extension) -> Result<()> {
@@ -136,4 +212,28 @@ impl Target<'_> {
             None => Ok(()),
         }
     }
+}
+
+/// Returns whether `deletions` may match a series or an exemplar of the local block in `dir`.
+pub(crate) fn may_match(env: &Env, dir: &Path, deletions: &BlockDeletions) -> bool {
+    let has_exemplars = env.fs.size(&dir.join(EXEMPLARS_FILE)).is_ok();
+    let (Ok(block), false) = (Block::open(&*env.fs, dir), has_exemplars) else {
+        return true;
+    };
+    deletions.selectors().iter().any(|(matchers, range)| {
+        let request = SelectRequest {
+            labels_only: true,
+            ..SelectRequest::new(matchers.clone(), *range)
+        };
+        let has_series = async {
+            let mut set = block.select(request).await?;
+            while let Some(batch) = set.next().await {
+                if !batch?.is_empty() {
+                    return Ok(true);
+                }
+            }
+            anyhow::Ok(!set.warnings().is_empty())
+        };
+        matchers.is_empty() || block_on(has_series).unwrap_or(true)
+    })
 }

@@ -151,7 +151,7 @@ impl Restore<'_> {
         }
     }
 
-    /// Restores the deletion requests that concern the selected `blocks`, and extends newer deletions in the target to
+    /// Restores the deletion requests that concern the selected `blocks`, and extends the target's own deletions to
     /// cover those blocks.
     async fn restore_deletions(
         &self,
@@ -176,7 +176,7 @@ impl Restore<'_> {
         let cancelled = newest.iter().chain(&current).filter(is_cancelled);
         let cancelled = BTreeSet::from_iter(cancelled.map(|stored| stored.request.deletion_id()));
         let paths = BTreeSet::from_iter(objects::deletions(self.target).await?);
-        let (mut requests, mut objects) = (BTreeSet::new(), Vec::new());
+        let (mut requests, mut backed_up, mut objects) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for (kind, path, digest) in self.objects() {
             let (Kind::Deletion(id) | Kind::DeletionState(id)) = kind else {
                 continue;
@@ -184,7 +184,9 @@ impl Restore<'_> {
             let is_request = kind == Kind::Deletion(id);
             // Parse every record, not only `.json` files, because a cancelled request is stored under another
             // extension.
-            match serde_json::from_slice::<DeletionRequest>(&read_content(self.backup, digest).await?) {
+            let record = serde_json::from_slice::<DeletionRequest>(&read_content(self.backup, digest).await?);
+            backed_up.extend(record.iter().map(DeletionRequest::deletion_id));
+            match record {
                 Ok(request) if is_selected(&request) => {
                     requests.extend([id, request.deletion_id()]);
                     if is_request && !paths.contains(&path) {
@@ -226,8 +228,8 @@ impl Restore<'_> {
                 ));
             }
         }
-        let later = current.into_iter().filter(|(id, _)| !requests.contains(id));
-        self.extend_deletions(later.map(|(_, parts)| parts), blocks, present, report)
+        let own = current.into_iter().filter(|(id, _)| !backed_up.contains(id));
+        self.extend_deletions(own.map(|(_, parts)| parts), blocks, present, report)
             .await
     }
 
@@ -276,7 +278,7 @@ impl Restore<'_> {
             let (copies, others): (Vec<_>, Vec<_>) = affected.partition(|meta| earlier.contains(&meta.ulid));
             let (extension, rest) = (target.plan(&parts, &copies)?, target.plan(&parts, &others)?);
             target.extend(&extension).await?;
-            if extension.is_partial || rest.is_partial || rest.covered > 0 {
+            if extension.is_partial() || rest.is_partial() || rest.covered > 0 {
                 report.warnings.push(format!(
                     "{} does not cover all older blocks of the bucket; repeat it to delete their samples",
                     describe(parts[0])
@@ -299,23 +301,27 @@ impl Restore<'_> {
         let missing = Vec::from_iter(blocks.iter().copied().filter(|meta| !present.holds(meta)));
         for parts in deletions {
             let (extension, name) = (target.plan(&parts, &missing)?, describe(parts[0]));
-            let is_newer = parts[0].id().timestamp_ms() > self.manifest.id.timestamp_ms();
-            if is_newer && !self.dry_run {
+            let id = parts[0].deletion_id();
+            if !self.dry_run {
                 target.extend(&extension).await?;
             }
-
-            // If a newer deletion cannot be extended to a block, the block is restored without the deleted samples.
-            let is_applied = is_newer && parts[0].has_terms();
-            let is_affected = |meta: &&BlockMeta| parts.iter().any(|part| part.is_pending_for(meta));
-            let id = parts[0].deletion_id();
             if self.selection.undone.contains(&id) {
                 continue;
             }
-            if !is_applied && (extension.is_partial || extension.covered > 0) {
+            let is_affected = |meta: &&BlockMeta| parts.iter().any(|part| part.is_pending_for(meta));
+            // If a newer deletion cannot be extended to a block, the block is restored without the deleted samples.
+            let is_newer = id.timestamp_ms() > self.manifest.id.timestamp_ms();
+            if extension.is_partial() && !(is_newer && parts[0].has_terms()) {
+                // Without terms, the request may only hide the values that a cancellation has replaced.
+                ensure!(
+                    !parts[0].has_terms(),
+                    "{name} cannot be applied to all selected blocks; add --undo-deletion={id}, and repeat the deletion \
+                     afterwards"
+                );
                 report.warnings.push(format!(
-        "{name} is not in the backup, and may not cover all restored blocks; repeat it to delete their samples"
-    ));
-            } else if extension.is_partial || extension.covered > 0 || blocks.iter().any(is_affected) {
+                    "{name} is not in the backup, and may not cover all restored blocks; repeat it to delete their samples"
+                ));
+            } else if extension.is_partial() || extension.covered > 0 || blocks.iter().any(is_affected) {
                 report.warnings.push(format!(
                     "{name} is not in the backup, and applies to the restored blocks too; to get its samples back, \
                      add --undo-deletion={id}, or cancel it if it is not final"

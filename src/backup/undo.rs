@@ -144,7 +144,7 @@ pub(super) async fn cover(
         let is_covered = |meta: &BlockMeta| extension.covers(meta) || parts.iter().any(|part| part.covers(meta));
         let own = copies.iter().filter(|meta| owner(meta) == Some(id));
         let uncovered = Vec::from_iter(own.filter(|meta| !is_covered(meta)).map(|meta| meta.ulid));
-        if extension.is_partial || !uncovered.is_empty() {
+        if extension.is_partial() || !uncovered.is_empty() {
             let name = describe(parts[0]);
             problems.push(format!("{name} cannot be extended to all undo blocks; repeat it"));
         }

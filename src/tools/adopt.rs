@@ -14,7 +14,6 @@ use crate::{
     },
     mimir,
     notices::{self, RetentionNotice},
-    ops::banner::say,
     settings::{bucket::Bucket, compact::warn_of_thanos_readers},
 };
 use anyhow::{Result, bail, ensure};
@@ -25,7 +24,6 @@ use model::{
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
     tenant::DEFAULT_TENANT,
-    time::BLOCK_RANGE_MS,
 };
 use object_store::ObjectStore;
 use std::{
@@ -38,7 +36,7 @@ use storage::{
         replacement::{Ancestry, Rule},
     },
     bucket::{
-        BlockListing, StoredDeletion, UploadError, block_object, list_deletion_states, removed_blocks,
+        BlockDeletions, BlockListing, StoredDeletion, UploadError, block_object, list_deletion_states, removed_blocks,
         upload_block_described,
     },
 };
@@ -49,12 +47,25 @@ const BLOCK_SPAN_MS: i64 = 14 * 86_400_000;
 
 pub(super) type External = BTreeMap<String, String>;
 
-/// The flag that all imports share.
-#[derive(Debug, Clone, Copy, Args)]
+/// The flags that all imports share.
+#[derive(Debug, Clone, Args)]
 pub(super) struct Repeat {
     /// Also import the blocks that were imported before, for example after deleting the series of a wrong import
     #[arg(long)]
     pub(super) again: bool,
+    /// Also import the samples that this deletion covers (repeatable)
+    #[arg(long, value_name = "ID")]
+    undo_deletion: Vec<Ulid>,
+}
+
+/// The refusal of a block that an earlier import has added with other labels.
+#[derive(Debug)]
+pub(super) struct OtherLabels(String);
+
+impl std::fmt::Display for OtherLabels {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "it is already in the bucket with other labels: {}", self.0)
+    }
 }
 
 /// What becomes of a block's `compaction.sources`, by which compactors decide that one block replaces another.
@@ -102,7 +113,7 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
-    pub(super) const DELETED: &str = "already imported, and deleted since; --again brings it back";
+    pub(super) const DELETED: &str = "already imported, and deleted since; --undo-deletion brings it back";
 }
 
 /// A bucket, and what is known about it when an import begins.
@@ -116,6 +127,10 @@ pub(super) struct Adopter<'a> {
     /// Whether the compactors that announced the `policies` are known to run.
     are_policies_confirmed: bool,
     repeat: Repeat,
+    /// The notes about deletions that have been printed.
+    notes: BTreeSet<String>,
+    /// The tenant of blocks without a tenant label.
+    pub(super) default_tenant: &'a str,
     pub(super) dry_run: bool,
 }
 
@@ -161,15 +176,19 @@ impl<'a> Adopter<'a> {
             let location = location(bucket);
             tracing::warn!("no server has used the bucket {location} yet; check that it is the one that yours read");
         }
+        let deletions = list_deletion_states(store).await?;
+        deletions::check_known(&deletions, &repeat.undo_deletion)?;
         Ok(Self {
             env,
             store,
             inventory: Inventory::read(store).await?,
             removed: removed_blocks(store).await?,
-            deletions: list_deletion_states(store).await?,
+            deletions,
             policies: notices::read(store, env.clock.now()).await?,
             are_policies_confirmed: false,
             repeat,
+            notes: BTreeSet::new(),
+            default_tenant: DEFAULT_TENANT,
             dry_run: false,
         })
     }
@@ -199,7 +218,11 @@ impl<'a> Adopter<'a> {
         if !is_there && outcome != Outcome::Planned {
             return Ok(outcome);
         }
-        let (id, now) = (meta.ulid, self.env.clock.now());
+        let (id, env, now) = (meta.ulid, self.env, self.env.clock.now());
+        if !is_there {
+            let has_series = |pending: &BlockDeletions| deletions::may_match(env, dir, pending);
+            self.apply_deletions(&[&meta], has_series).await?;
+        }
         warn_of_thanos_readers(meta.format());
         match upload_block_described(self.store, &*self.env.fs, dir, meta, now).await {
             Ok(done) if done.objects > 0 => Ok(Outcome::Added { id, bytes: done.bytes }),
@@ -209,17 +232,37 @@ impl<'a> Adopter<'a> {
         }
     }
 
-    /// Adopts a block of another bucket, with the files in `listing`.
-    pub(super) async fn remote(
+    /// Makes the bucket's deletions apply to planned blocks. Fails if one of them must not be added.
+    pub(super) async fn apply_deletions(
         &mut self,
-        (from, listing): (&dyn ObjectStore, &BlockListing),
-        original: BlockMeta,
-        description: Description<'_>,
-    ) -> Result<Outcome> {
-        let (mut meta, outcome) = self.plan(original, description, &Labels::empty()).await?;
-        if self.dry_run || outcome != Outcome::Planned {
-            return Ok(outcome);
+        blocks: &[&BlockMeta],
+        has_series: impl Fn(&BlockDeletions) -> bool,
+    ) -> Result<()> {
+        let target = deletions::Target {
+            env: self.env,
+            store: self.store,
+            present: &self.inventory,
+            default_tenant: self.default_tenant,
+        };
+        let requests = (&*self.deletions, &*self.repeat.undo_deletion);
+        let applied = target.apply(requests, blocks, has_series).await?;
+        if let Some(reason) = applied.refused.into_values().next() {
+            bail!(reason);
         }
+        for note in applied.notes.difference(&self.notes) {
+            tracing::warn!("{note}");
+        }
+        self.notes.extend(applied.notes);
+        Ok(())
+    }
+
+    /// Copies a block of another bucket, with the files in `listing`. `meta` is from [`Self::plan`], and must have
+    /// passed [`Self::apply_deletions`].
+    pub(super) async fn remote(
+        &self,
+        (from, listing): (&dyn ObjectStore, &BlockListing),
+        mut meta: BlockMeta,
+    ) -> Result<Outcome> {
         let copied = copy_block_as((from, self.store), listing, meta.ulid, None).await?;
         copied.verify(self.env, self.store).await?;
         copied.list_files(&mut meta);
@@ -234,7 +277,7 @@ impl<'a> Adopter<'a> {
 
     /// Returns the metadata that the block has or will get in the bucket, and the outcome. `gained` are the labels that
     /// its series have gained.
-    async fn plan(
+    pub(super) async fn plan(
         &mut self,
         mut meta: BlockMeta,
         description: Description<'_>,
@@ -243,31 +286,57 @@ impl<'a> Adopter<'a> {
         let now = self.env.clock.now();
         let thanos = meta.thanos.get_or_insert_default();
         (thanos.version, thanos.labels, thanos.source) = (1, description.labels, description.source.to_owned());
-        // The upload time keeps earlier deletions from applying to the block.
+        // The upload time keeps deletions from taking the block for an input of theirs.
         thanos.upload_time = Some(jiff::Timestamp::from_millisecond(now)?.to_string());
         let ids = Ids::new(meta.ulid, gained);
         let holders = self.holders(ids, &meta);
         if !self.repeat.again
-            && let Some(outcome) = self.earlier_import(&mut meta, ids, &holders)?
+            && let Some(outcome) = self.earlier_import(&mut meta, ids, holders.clone())?
         {
             return Ok((meta, outcome));
         }
-        let is_free = |id: &Ulid| !self.has_had(*id) && holders.iter().all(|(held, _)| held != id);
+        let is_free = |id: &Ulid| {
+            let is_named = self.is_undone(&BlockMeta::new(*id, meta.min_time, meta.max_time));
+            !self.has_had(*id) && !is_named && holders.iter().all(|(held, _)| held != id)
+        };
         let Some(id) = ids.iter().find(is_free) else {
             bail!("it was imported too often");
         };
-        let is_hidden = self.repeat.again || self.inventory.metas().any(|other| hides(other, &meta));
+        let is_hidden =
+            self.repeat.again || self.is_undone(&meta) || self.inventory.metas().any(|other| hides(other, &meta));
         meta.ulid = id;
         if description.lineage == Lineage::Own || (is_hidden && meta.resolution() == 0) {
             meta.compaction = BlockMeta::new(id, 0, 0).compaction.clone();
             meta.thanos.get_or_insert_default().unknown.remove("rewrites");
         }
-        if !self.repeat.again {
-            self.report_twin(ids, &meta);
-        }
         self.check_retention(&meta).await?;
-        self.report_deletions(&meta)?;
         Ok((meta, Outcome::Planned))
+    }
+
+    /// Whether a deletion that `--undo-deletion` names covers the block.
+    fn is_undone(&self, meta: &BlockMeta) -> bool {
+        let mut requests = self.deletions.iter().map(|stored| &stored.request);
+        requests.any(|request| self.repeat.undo_deletion.contains(&request.deletion_id()) && request.covers(meta))
+    }
+
+    /// Returns those of `blocks` that no earlier import has added, and the bucket's blocks that have none of their
+    /// samples.
+    pub(super) fn unrelated<'m>(&self, blocks: &'m [BlockMeta]) -> (Vec<&'m BlockMeta>, Vec<&BlockMeta>) {
+        let (mut new, mut own) = (Vec::new(), BTreeSet::new());
+        for meta in blocks {
+            let holders = self.holders(Ids::new(meta.ulid, &Labels::empty()), meta);
+            new.extend(holders.is_empty().then_some(meta));
+            own.extend(holders.iter().flat_map(|(id, holder)| [*id, holder.ulid]));
+        }
+        let is_other = |meta: &&BlockMeta| {
+            !meta
+                .compaction
+                .sources
+                .iter()
+                .chain([&meta.ulid])
+                .any(|id| own.contains(id))
+        };
+        (new, self.inventory.metas().filter(is_other).collect())
     }
 
     fn has_had(&self, id: Ulid) -> bool {
@@ -299,13 +368,14 @@ impl<'a> Adopter<'a> {
         &self,
         meta: &mut BlockMeta,
         ids: Ids,
-        holders: &[(Ulid, &BlockMeta)],
+        mut holders: Vec<(Ulid, &BlockMeta)>,
     ) -> Result<Option<Outcome>> {
         let is_same = |id: Ulid, holder: &BlockMeta| {
             // Compaction drops the labels that tell copies apart.
             let matters = |(name, _): &(&String, &String)| holder.ulid == id || !COPY_LABELS.contains(&name.as_str());
             (labels_of(holder).iter().filter(matters)).eq(labels_of(meta).iter().filter(matters))
         };
+        holders.retain(|(id, holder)| !(ids.contains(*id) && is_same(*id, holder) && self.is_undone(holder)));
         if let Some(&(id, holder)) = holders
             .iter()
             .rfind(|(id, holder)| ids.contains(*id) && is_same(*id, holder))
@@ -324,42 +394,16 @@ impl<'a> Adopter<'a> {
                 true => format!("{:?} instead of {:?}", labels_of(holder), labels_of(meta)),
                 false => "its series were labelled differently".to_owned(),
             };
-            bail!(
-                "it is already in the bucket with other labels: {labels}; {}",
-                remedy(id, holder)
-            );
+            bail!(OtherLabels(format!("{labels}; {}", remedy(id, holder))));
         }
         let was_deleted = |id: Ulid| {
             let earlier = BlockMeta::new(id, meta.min_time, meta.max_time);
             let mut requests = deletions::in_force(&self.deletions).into_values().flatten();
-            self.has_had(id) && requests.any(|request| request.covers(&earlier) && is_for(request.tenant(), meta))
+            self.has_had(id)
+                && !self.is_undone(&earlier)
+                && requests.any(|request| request.covers(&earlier) && is_for(request.tenant(), meta))
         };
         Ok(ids.iter().any(was_deleted).then_some(Outcome::Deleted))
-    }
-
-    /// Warns if the block seems to have been imported before with other labels. The ID of a block made from a WAL
-    /// consists of the start of its two-hour window and a hash of its labels, so only the times reveal such an import.
-    fn report_twin(&self, ids: Ids, meta: &BlockMeta) {
-        let is_twin = |id: Ulid, times| {
-            !ids.is_related(id)
-                && id.timestamp_ms() == meta.ulid.timestamp_ms()
-                && id.timestamp_ms().is_multiple_of(BLOCK_RANGE_MS as u64)
-                && times == (meta.min_time, meta.max_time)
-        };
-        let has_twin = |other: &&BlockMeta| {
-            let mut parents = other.compaction.parents.iter();
-            is_twin(other.ulid, (other.min_time, other.max_time))
-                || parents.any(|parent| is_twin(parent.ulid, (parent.min_time, parent.max_time)))
-        };
-        if let Some(other) = self.inventory.metas().find(has_twin) {
-            tracing::warn!(
-                "block {} seems to be in the bucket already, as {} with the labels {:?}; if those are wrong, remove that \
-                 import",
-                meta.ulid,
-                other.ulid,
-                labels_of(other)
-            );
-        }
     }
 
     /// Fails if the compactor would remove the block without leaving a downsampled one. A node rejects such samples
@@ -386,28 +430,6 @@ impl<'a> Adopter<'a> {
         }
         Ok(())
     }
-
-    /// Warns of deletions that do not cover the block. A deletion applies only to the blocks that existed when it was
-    /// made, and the source may since have put their samples into a block with a new ID.
-    fn report_deletions(&self, meta: &BlockMeta) -> Result<()> {
-        let target = deletions::Target {
-            env: self.env,
-            store: self.store,
-            present: &self.inventory,
-            default_tenant: DEFAULT_TENANT,
-        };
-        for parts in deletions::in_force(&self.deletions).values() {
-            let missed = target.plan(parts, &[meta])?;
-            if missed.covered > 0 || missed.is_partial {
-                say(format_args!(
-                    "warning: {} does not cover block {}; if it should, repeat the deletion after this import",
-                    deletions::describe(parts[0]),
-                    meta.ulid
-                ));
-            }
-        }
-        Ok(())
-    }
 }
 
 pub(super) fn labels_of(meta: &BlockMeta) -> &External {
@@ -428,6 +450,9 @@ fn hides(other: &BlockMeta, meta: &BlockMeta) -> bool {
 fn remedy(id: Ulid, holder: &BlockMeta) -> String {
     match holder.ulid == id {
         true => format!("run `tools bucket mark --marker=deletion --id={id}` first, or add --again to keep both"),
-        false => "delete its series first, and then add --again".to_owned(),
+        false => {
+            "delete its series first, and then add --again, with --undo-deletion if that matches the new series too"
+                .to_owned()
+        }
     }
 }

@@ -1,19 +1,23 @@
 //! `narthex tools import`: uploads a Prometheus data directory to the bucket, including the recent samples in its WAL.
 
-use super::adopt::{Adopter, Description, Lineage, Outcome, Repeat, SenderLabels, is_used, labels_of, location};
+use super::adopt::{
+    Adopter, Description, Lineage, OtherLabels, Outcome, Repeat, SenderLabels, is_used, labels_of, location,
+};
 use crate::{
     assemble::tsdb::{DELETED_AFTER_UPLOAD, convert, lock_data_dir},
     env,
     ops::banner::say,
     settings::{Settings, bucket},
 };
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
+    env::Env,
     external::{COPY_LABEL, COPY_LABELS, TENANT_LABEL, is_hidden},
     label::Labels,
     tenant::Tenant,
+    time::{Moment, TimeRange},
 };
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
 use storage::{
@@ -25,6 +29,9 @@ use ulid::Ulid;
 
 /// The subdirectory of the data directory where blocks are staged for upload.
 const WORK_DIR: &str = "import";
+
+/// How far back the samples reach that a running node has not uploaded yet.
+const HEAD_SPAN_MS: i64 = 3 * 3_600_000;
 
 /// Bring along the data of a Prometheus: its blocks and its write-ahead log. It must not run meanwhile; its folder is only read
 #[derive(Debug, Args)]
@@ -42,6 +49,10 @@ pub struct Import {
     #[arg(long = "import.replica", value_name = "NAME", default_value = "import")]
     replica: String,
 
+    /// Prometheus has no external labels, so import without --label although the tenant has samples of that time
+    #[arg(long)]
+    no_labels: bool,
+
     #[command(flatten)]
     repeat: Repeat,
 
@@ -58,6 +69,8 @@ pub(crate) fn uses(flag: &str) -> bool {
     let used = [
         "prometheus.data",
         "again",
+        "undo-deletion",
+        "no-labels",
         "import.tenant",
         "import.replica",
         "objstore.",
@@ -84,6 +97,7 @@ impl Import {
         let is_typed = |name: &str, value: &str| {
             (self.typed.iter()).any(|word| word.to_string_lossy().contains(&format!("{name}={value}")))
         };
+        let has_labels = self.no_labels || labels.iter().any(|(name, value)| is_typed(name, value));
         let hidden = labels.extract_if(.., |name, value| {
             COPY_LABELS.contains(&name.as_str()) && is_typed(name, value)
         });
@@ -99,18 +113,22 @@ impl Import {
             ("replica", &*self.replica, "--import.replica"),
             ("tenant_id", tenant.as_str(), "--import.tenant"),
         ] {
-            if labels
+            if let Some(given) = labels
                 .insert(name.to_owned(), value.to_owned())
-                .is_some_and(|given| given != value)
+                .filter(|given| given != value)
             {
-                tracing::warn!("--label {name} has no effect on `import`; use {flag}");
+                let text = format!("--label {name} has no effect on `import`; use {flag}");
+                ensure!(!is_typed(name, &given), text);
+                tracing::warn!("{text}");
             }
         }
         let _lock = lock_data_dir(&*env.fs, &self.prometheus_data, "Prometheus")?;
         self.check_destination(&env).await?;
         let bucket = bucket::open(&self.settings, &env)?;
         let data_dir = (!self.settings.has_bucket()).then_some(&*self.settings.data_dir);
-        let mut target = Adopter::open(&env, &bucket, data_dir, self.repeat).await?;
+        let default_tenant = self.settings.tenancy.default_tenant()?;
+        let mut target = Adopter::open(&env, &bucket, data_dir, self.repeat.clone()).await?;
+        target.default_tenant = default_tenant.as_str();
         let folder = self.settings.data_dir.join(WORK_DIR);
         // Remove the leftovers of an interrupted import. Block IDs are deterministic, so nothing is imported twice.
         if env.fs.list(&folder).is_ok() {
@@ -138,7 +156,7 @@ impl Import {
                 .context("read the blocks of the bucket")?,
             true => Present::default(),
         };
-        let (default_tenant, mut conflicts) = (self.settings.tenancy.default_tenant()?, Vec::new());
+        let (mut conflicts, mut refusal) = (Vec::new(), None);
         // If a sidecar has uploaded this Prometheus's blocks, reuse its labels; other labels would split each series in
         // two.
         let copies = local.iter().rev().filter_map(|meta| present.copy_of(meta));
@@ -159,7 +177,9 @@ impl Import {
             folder: &folder,
             labels: own_labels.clone(),
         };
-        let (mut imported, summary) = convert(&job, |block| {
+        // Without labels in its ID, a block of the head is recognised if it is imported again with other ones.
+        let identity = sidecar.map(|copy| copy.labels.clone()).unwrap_or_default();
+        let (mut imported, summary) = convert(&job, &identity, |block| {
             if block.meta().resolution() > 0 {
                 let id = block.meta().ulid;
                 conflicts.push(format!("block {id} is downsampled; use `tools bucket upload-blocks`"));
@@ -167,7 +187,7 @@ impl Import {
             }
             match self.repeat.again {
                 true => Ok(true),
-                false => present.select(block, &labels, default_tenant.as_str(), &mut conflicts),
+                false => present.select(block, &labels, default_tenant.as_str(), (&mut conflicts, &mut refusal)),
             }
         })?;
         imported.unreadable.append(&mut conflicts);
@@ -176,6 +196,18 @@ impl Import {
             "{} is not a Prometheus data directory: it has neither blocks nor a write-ahead log",
             self.prometheus_data.display()
         );
+        if refusal.is_none() && !has_labels && sidecar.is_none() {
+            let tenants = (&tenant, &default_tenant);
+            let overlap = find_overlap(&env, (&target, &*bucket.store), &imported.blocks, &labels, tenants).await?;
+            refusal = overlap.map(|range| {
+                format!(
+                    "tenant {tenant} has other samples between {} and {}. If they are from this Prometheus, an import \
+                     without its external labels doubles them. Repeat those with --label, or add --no-labels",
+                    Moment(range.min),
+                    Moment(range.max)
+                )
+            });
+        }
         // The default value of `replica` is never shown.
         let is_shown = |name: &&String| !is_hidden(name) || (*name == COPY_LABEL && own_labels[*name] != "import");
         let sender = SenderLabels {
@@ -183,6 +215,9 @@ impl Import {
             hidden: sidecar.map_or(hidden, |_| Labels::empty()),
         };
         for meta in std::mem::take(&mut imported.blocks) {
+            if refusal.is_some() {
+                break;
+            }
             // A block of Thanos keeps the labels that tell it from those of other servers.
             let original = local.iter().filter(|original| original.ulid == meta.ulid);
             let kept = original
@@ -207,19 +242,24 @@ impl Import {
                     imported.blocks.push(meta);
                 }
                 Ok(Outcome::Deleted | Outcome::Planned) => say(format_args!("{}: {}", meta.ulid, Outcome::DELETED)),
+                // The blocks that Prometheus has written since would get the other labels.
+                Err(error) if error.is::<OtherLabels>() => refusal = Some(format!("block {}: {error}", meta.ulid)),
                 Err(error) => imported.unreadable.push(format!("block {}: {error:#}", meta.ulid)),
             }
         }
         env.fs
             .remove_dir(&folder)
             .with_context(|| format!("remove {}", folder.display()))?;
+        if let Some(reason) = refusal {
+            bail!(reason);
+        }
         Ok(print_report(&tenant, &imported, &summary, &location(&bucket)))
     }
 
     /// Fails if a settings file names neither a bucket nor a data directory, and no server uses the default one in the
     /// working directory. A service gets its data directory from its unit file, so its settings file only seems to name
     /// its bucket.
-    async fn check_destination(&self, env: &model::env::Env) -> anyhow::Result<()> {
+    async fn check_destination(&self, env: &Env) -> anyhow::Result<()> {
         let is_given = |flag: &str| self.settings.given.iter().any(|given| given == flag);
         if !is_given("config.file") || is_given("data.dir") || self.settings.has_bucket() {
             return Ok(());
@@ -236,6 +276,29 @@ impl Import {
         );
         Ok(())
     }
+}
+
+/// Returns a time in which both the new ones of `blocks` and another writer of the tenant have samples.
+async fn find_overlap(
+    env: &Env,
+    (target, store): (&Adopter<'_>, &dyn ObjectStore),
+    blocks: &[BlockMeta],
+    labels: &BTreeMap<String, String>,
+    (tenant, default_tenant): (&Tenant, &Tenant),
+) -> anyhow::Result<Option<TimeRange>> {
+    let (new, mut others) = target.unrelated(blocks);
+    others.retain(|meta| {
+        let owner = labels_of(meta).get(TENANT_LABEL);
+        // An import with the same labels has the same series.
+        owner.map_or(default_tenant.as_str(), String::as_str) == tenant.as_str() && labels_of(meta) != labels
+    });
+    let (mut taken, now) = (Vec::from_iter(others.iter().map(|meta| meta.range())), env.clock.now());
+    let visible = Labels::new(labels.iter().filter(|(name, _)| !is_hidden(name)))?;
+    if membership::member::has_writer(store, tenant, &visible, now).await? {
+        taken.push(TimeRange::new(now - HEAD_SPAN_MS, now));
+    }
+    let mut overlaps = (new.iter()).flat_map(|meta| taken.iter().map(|range| range.intersect(meta.range())));
+    Ok(overlaps.find(|range| !range.is_empty()))
 }
 
 /// A block of the bucket.
@@ -309,13 +372,13 @@ impl Present {
     }
 
     /// Decides whether to import a local block; one that a sidecar has uploaded is skipped. Adds to `conflicts` if the
-    /// bucket's copy differs from what the import would write.
+    /// bucket's copy lacks a deletion, and sets `refusal` if it has other labels.
     fn select(
         &self,
         block: &Block,
         labels: &BTreeMap<String, String>,
         default_tenant: &str,
-        conflicts: &mut Vec<String>,
+        (conflicts, refusal): (&mut Vec<String>, &mut Option<String>),
     ) -> Result<bool, String> {
         let (meta, has_tombstones) = (block.meta(), !block.tombstones().is_empty());
         let (id, same) = (meta.ulid, self.copy_of(meta));
@@ -338,7 +401,7 @@ impl Present {
         }
         let there = &found.labels;
         if !found.fits(labels, default_tenant) {
-            conflicts.push(format!(
+            *refusal = Some(format!(
                 "block {id} is already in the bucket with other labels: {there:?} instead of {labels:?}; import with \
                  those labels, or delete its series and then add --again"
             ));

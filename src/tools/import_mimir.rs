@@ -12,11 +12,15 @@ use config::Secret;
 use model::{
     env::Env,
     external::{COPY_LABEL, TENANT_LABEL},
+    label::Labels,
     tenant::Tenant,
 };
 use object_store::ObjectStore;
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode};
-use storage::bucket::{BlockListing, check_files, list_blocks, read_meta};
+use storage::{
+    block::BlockMeta,
+    bucket::{BlockListing, check_files, list_blocks, read_meta},
+};
 
 /// Flags of `import-mimir`.
 #[derive(Debug, Args)]
@@ -63,7 +67,7 @@ impl ImportMimir {
             bail!("the source bucket has no tenant {name:?}");
         }
         let bucket = self.bucket.open_named(env)?;
-        let mut target = Adopter::open(env, &bucket, self.bucket.embedding_dir(), self.repeat).await?;
+        let mut target = Adopter::open(env, &bucket, self.bucket.embedding_dir(), self.repeat.clone()).await?;
         target.dry_run = self.dry_run;
         let (mut found, mut failed) = (0, 0);
         for (id, dir) in &tenants {
@@ -75,8 +79,30 @@ impl ImportMimir {
             let name = names.get(id.as_str()).copied().unwrap_or(id);
             let mut blocks = list_blocks(dir).await?;
             blocks.retain(|_, block| block.is_complete() && !block.is_marked_for_deletion());
-            for (ulid, block) in blocks {
-                let outcome = Box::pin(self.import(&mut target, (dir, block), name)).await;
+            let mut plans = Vec::new();
+            for block in blocks.values_mut() {
+                plans.push(Box::pin(self.plan(&mut target, (dir, block), name)).await);
+            }
+            // One request extends a deletion to all new blocks of the tenant.
+            let new = plans
+                .iter()
+                .flatten()
+                .filter(|(_, outcome)| *outcome == Outcome::Planned);
+            if !self.dry_run {
+                let new = Vec::from_iter(new.map(|(meta, _)| meta));
+                target.apply_deletions(&new, |_| true).await?;
+            }
+            for ((ulid, block), plan) in blocks.iter().zip(plans) {
+                let outcome = match plan {
+                    Ok((meta, Outcome::Planned)) if !self.dry_run => Box::pin(target.remote((dir, block), meta)).await,
+                    plan => plan.map(|(_, outcome)| outcome),
+                };
+                let outcome = outcome.map(|outcome| match outcome {
+                    Outcome::Added { .. } => "copied",
+                    Outcome::Present(_) => "already imported",
+                    Outcome::Deleted => Outcome::DELETED,
+                    Outcome::Planned => "would be copied",
+                });
                 (found, failed) = (found + 1, failed + usize::from(outcome.is_err()));
                 say(format_args!(
                     "{id}/{ulid}: {}",
@@ -92,12 +118,13 @@ impl ImportMimir {
         Ok(exit_code(failed == 0))
     }
 
-    async fn import(
+    /// Plans the import of a block, and reduces `block` to the files to copy.
+    async fn plan(
         &self,
         target: &mut Adopter<'_>,
-        (source, mut block): (&dyn ObjectStore, BlockListing),
+        (source, block): (&dyn ObjectStore, &mut BlockListing),
         tenant: &str,
-    ) -> Result<&'static str> {
+    ) -> Result<(BlockMeta, Outcome)> {
         Tenant::new(tenant).context("rename the tenant with --tenant=ID=NEW")?;
         let original = read_meta(source, block.ulid).await?;
         ensure!(
@@ -113,12 +140,7 @@ impl ImportMimir {
             source: "import",
             lineage: Lineage::Own,
         };
-        Ok(match target.remote((source, &block), original, description).await? {
-            Outcome::Added { .. } => "copied",
-            Outcome::Present(_) => "already imported",
-            Outcome::Deleted => Outcome::DELETED,
-            Outcome::Planned => "would be copied",
-        })
+        target.plan(original, description, &Labels::empty()).await
     }
 }
 

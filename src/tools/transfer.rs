@@ -7,7 +7,7 @@ use super::{
 use crate::{
     backup::{
         copy::{admit, copy_block, get, get_optional, known_damage, put},
-        deletions::{Target, describe, hides_present, in_force, is_older, is_within},
+        deletions::{Target, check_known, describe, hides_present, in_force, is_older, is_within},
         inventory::{Block, Inventory},
         objects::{self, Kind},
     },
@@ -59,6 +59,9 @@ pub(crate) struct Replicate {
     /// Copy only this block (repeatable)
     #[arg(long, value_name = "ULID")]
     id: Vec<Ulid>,
+    /// Do not apply this deletion, which only the target has, to the copies (repeatable)
+    #[arg(long, value_name = "ID")]
+    undo_deletion: Vec<Ulid>,
 }
 
 impl Replicate {
@@ -93,13 +96,17 @@ impl Replicate {
         };
         // Copy deletions before blocks, so that the target never serves deleted samples.
         let in_source = self.copy_deletions(&*source, &destination, &selected).await?;
-        extend_deletions(&*source, &destination, &selected, &in_source).await?;
+        let missing = Vec::from_iter(selected.iter().copied().filter(|meta| !present.holds(meta)));
+        let mut own = list_deletion_states(&*target).await?;
+        own.retain(|stored| !in_source.contains(&stored.request.deletion_id()));
+        check_known(&own, &self.undo_deletion)?;
+        let applied = (destination.apply((&own, &self.undo_deletion), &missing, |_| true)).await?;
+        applied.notes.iter().for_each(|note| tracing::warn!("{note}"));
+        let uncovered = extend_deletions(&*source, &destination, &missing, &self.undo_deletion).await?;
         let (scratch, now) = (TempDir::new(env), env.clock.now());
         let open = |store| BlockEditor::open(env.clone(), store, &scratch.path);
         let (originals, copies) = (open(source.clone()).await?, open(target.clone()).await?);
-        let wanted = blocks.iter().filter_map(|block| block.whole().ok());
-        let wanted = Vec::from_iter(wanted.filter(|meta| self.selects(meta, &selector) && !present.holds(meta)));
-        let matters = |policy: &RetentionNotice| wanted.iter().any(|meta| policy.expires(meta, now));
+        let matters = |policy: &RetentionNotice| missing.iter().any(|meta| policy.expires(meta, now));
         let policies = notices::read_confirmed(&*target, env, matters).await?;
         let mut lost = vanished_blocks(&*source, now).await?;
         lost.retain(|meta| self.id.is_empty() && self.selects(meta, &selector) && !present.holds(meta));
@@ -113,7 +120,7 @@ impl Replicate {
         if self.matcher.is_none() && self.id.is_empty() {
             objects::copy_rules(&*source, &*target).await?;
         }
-        let (mut copied, mut failed) = (0, lost.len());
+        let (mut copied, mut failed) = (0, lost.len() + uncovered);
         for block in blocks {
             let id = block.listing.ulid;
             let copy = async {
@@ -129,6 +136,9 @@ impl Replicate {
                         holder == id,
                         "the target's block {holder} is damaged ({reason}); run `verify --repair --objstore-from.config-file` there"
                     );
+                }
+                if let Some(reason) = applied.refused.get(&id) {
+                    bail!("{reason}");
                 }
                 let damage = known_damage(&originals, id).await?;
                 // A damaged block is better than none, but does not replace another copy.
@@ -219,22 +229,22 @@ impl Replicate {
 }
 
 /// Extends the target's deletions that can no longer be cancelled to the copies of blocks that either bucket has
-/// removed because all their samples were deleted. Warns about deletions that exist only in the target and do not apply
-/// to the blocks about to be copied.
+/// removed because all their samples were deleted. `missing` are the blocks about to be copied. Returns the number of
+/// deletions that cannot be extended to all such copies.
 async fn extend_deletions(
     source: &dyn ObjectStore,
     target: &Target<'_>,
-    selected: &[&BlockMeta],
-    in_source: &BTreeSet<Ulid>,
-) -> anyhow::Result<()> {
-    let stored = list_deletion_states(target.store).await?;
+    missing: &[&BlockMeta],
+    undone: &[Ulid],
+) -> anyhow::Result<usize> {
+    let (mut stored, mut uncovered) = (list_deletion_states(target.store).await?, 0);
+    stored.retain(|stored| !undone.contains(&stored.request.deletion_id()));
     if stored.is_empty() {
-        return Ok(());
+        return Ok(uncovered);
     }
     let mut removed = removed_blocks(source).await?;
     removed.extend(removed_blocks(target.store).await?);
     let is_removed = |meta: &&BlockMeta| removed.contains(meta.compaction.sources.first().unwrap_or(&meta.ulid));
-    let missing = Vec::from_iter(selected.iter().copied().filter(|meta| !target.present.holds(meta)));
     let copies = Vec::from_iter(missing.iter().copied().chain(target.present.metas()).filter(is_removed));
     // Extend only deletions that can no longer be cancelled. Before that, no block is removed for having lost all its
     // samples, and a cancellation in the source would not reach a request that exists only in the target.
@@ -245,18 +255,7 @@ async fn extend_deletions(
             finals.contains(&id) && is_removed(meta) && is_older(meta, parts[0]) && is_within(meta, &parts)
         };
         let emptied = Vec::from_iter(copies.iter().copied().filter(is_emptied));
-        let is_doubtful = |meta: &&BlockMeta| !in_source.contains(&id) && is_older(meta, parts[0]) && !is_emptied(meta);
-        let is_covered = |meta: &&BlockMeta| parts.iter().any(|part| part.covers(meta));
-        let (hidden, doubtful): (Vec<_>, Vec<_>) = missing.iter().copied().filter(is_doubtful).partition(is_covered);
-        for meta in hidden {
-            tracing::warn!(
-                "{} exists only in the target, and deletes samples from the copy of block {}. If that is other data, \
-                 keep the source and import the block with `tools bucket upload-blocks`",
-                describe(parts[0]),
-                meta.ulid
-            );
-        }
-        let (extension, rest) = (target.plan(&parts, &emptied)?, target.plan(&parts, &doubtful)?);
+        let extension = target.plan(&parts, &emptied)?;
         target.extend(&extension).await?;
         if extension.covered > 0 {
             say(format_args!(
@@ -265,14 +264,15 @@ async fn extend_deletions(
                 extension.covered
             ));
         }
-        if extension.is_partial || rest.is_partial || rest.covered > 0 {
-            tracing::warn!(
-                "{} does not cover all copies of older blocks; repeat it on the target to delete their samples",
-                describe(parts[0])
-            );
+        if extension.is_partial() {
+            let name = describe(parts[0]);
+            say(format_args!(
+                "{name} does not cover all copies of older blocks; repeat it on the target"
+            ));
+            uncovered += usize::from(parts[0].has_terms());
         }
     }
-    Ok(())
+    Ok(uncovered)
 }
 
 async fn replicate_block(

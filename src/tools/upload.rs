@@ -49,7 +49,7 @@ impl UploadBlocks {
                 "the blocks have different external labels; with --label, series that only those tell apart become one"
             );
         }
-        let mut target = Adopter::open(env, &bucket, self.bucket.embedding_dir(), self.repeat).await?;
+        let mut target = Adopter::open(env, &bucket, self.bucket.embedding_dir(), self.repeat.clone()).await?;
         let mut failed = 0;
         for entry in entries {
             let upload = async {

@@ -1,8 +1,9 @@
 //! The ways in which a recorded loss of samples ends: an operator accepts it, or a ring takes it over.
 
 use super::Ingester;
-use model::time::TimeRange;
-use std::collections::BTreeSet;
+use crate::state::{local_blocks::Extent, new_ulid};
+use model::{tenant::Tenant, time::TimeRange};
+use std::{collections::BTreeSet, io};
 use ulid::Ulid;
 
 /// Losses on this node's disk of samples that other nodes have.
@@ -14,6 +15,16 @@ impl Ingester {
     /// report them any more. After an error, the call must be repeated.
     pub async fn accept_losses(&self) -> Result<(), String> {
         self.maintenance.accept_losses().await
+    }
+
+    /// Records that the WAL of the program that this node replaces has lost samples of `tenant` in `range`. Returns the
+    /// ID of the record.
+    pub fn record_imported_loss(&self, tenant: &Tenant, range: TimeRange) -> io::Result<Ulid> {
+        let (id, mut extent) = (new_ulid(&self.core), Extent::default());
+        extent.tenants.insert(tenant.to_string(), vec![(range.min, range.max)]);
+        let quarantine = &self.core.blocks.quarantine;
+        quarantine.mark_log_damaged(id, BTreeSet::new(), extent);
+        quarantine.save().map(|()| id)
     }
 
     /// Sets the times for which other nodes have a copy of every acknowledged sample. Reads do not report a loss

@@ -20,6 +20,8 @@ mod readiness;
 mod lifecycle;
 pub mod http;
 
+pub use buckets::writers::has_writer;
+
 pub(crate) use groups::readers::Promises;
 pub use peers::{identity::follower_verifier, releases::check_releases};
 pub(crate) use records::gossip::{Fetched, fetch_history};

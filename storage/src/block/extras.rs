@@ -21,7 +21,7 @@ use model::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-pub(crate) const EXEMPLARS_FILE: &str = "exemplars";
+pub const EXEMPLARS_FILE: &str = "exemplars";
 pub(crate) const METADATA_FILE: &str = "metadata";
 
 /// Maximum number of metadata entries kept per metric family, as in the head.

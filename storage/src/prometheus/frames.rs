@@ -45,9 +45,9 @@ pub(super) fn read_segment(bytes: &[u8], decompress: &mut Decompress<'_>, mut vi
         loop {
             match fragment(rest) {
                 Fragment::End => break,
-                Fragment::Torn => {
-                    // An invalid fragment in a full page is corruption; in a short last page it may be a torn write.
-                    if page.len() == PAGE_BYTES {
+                Fragment::Invalid { is_last } => {
+                    // Only the last fragment of a short last page may be a torn write.
+                    if page.len() == PAGE_BYTES || !is_last {
                         damage.losses += 1;
                     } else {
                         damage.torn = true;
@@ -80,7 +80,9 @@ enum Fragment<'a> {
     /// The page has no more fragments.
     End,
     /// The fragment is truncated or invalid.
-    Torn,
+    Invalid {
+        is_last: bool,
+    },
     Data {
         kind: u8,
         data: &'a [u8],
@@ -96,15 +98,16 @@ fn fragment(rest: &[u8]) -> Fragment<'_> {
         return Fragment::End;
     }
     let Some(header) = rest.first_chunk::<HEADER_BYTES>() else {
-        return Fragment::Torn;
+        return Fragment::Invalid { is_last: true };
     };
     let len = usize::from(u16::from_be_bytes([header[1], header[2]]));
     let crc = u32::from_be_bytes([header[3], header[4], header[5], header[6]]);
     let Some(data) = rest.get(HEADER_BYTES..HEADER_BYTES + len) else {
-        return Fragment::Torn;
+        return Fragment::Invalid { is_last: true };
     };
     if crc32c::crc32c(data) != crc || kind & 7 > 4 {
-        return Fragment::Torn;
+        let is_last = rest[HEADER_BYTES + len..].iter().all(|byte| *byte == 0);
+        return Fragment::Invalid { is_last };
     }
     Fragment::Data {
         kind,

@@ -35,6 +35,8 @@ pub struct HeadReport {
     pub samples_of_unknown_series: u64,
     /// A description of each data loss.
     pub damage: Vec<String>,
+    /// How many entries of `damage` are an unfinished last write of a log, which was never acknowledged.
+    pub torn_writes: usize,
     /// Oldest and newest time of all samples, those outside of the range included.
     pub span: Option<(Timestamp, Timestamp)>,
 }
@@ -87,9 +89,11 @@ pub(super) fn replay(
     };
     replay.load_chunks(fs, &data.join("chunks_head"))?;
     for (name, log) in [("wal", Log::InOrder), ("wbl", Log::OutOfOrder)] {
+        let mut is_torn = false;
         for segment in segments(fs, &data.join(name), log, &mut replay.report)? {
-            replay.segment(fs, &segment, log, decompress)?;
+            is_torn = replay.segment(fs, &segment, log, decompress)?;
         }
+        replay.report.torn_writes += usize::from(is_torn);
     }
     let (mut report, mut summary) = (replay.report, replay.summary);
     summary.skip(Skip::UnknownSeries, replay.mapped.values().map(Mapped::samples).sum());
@@ -213,7 +217,8 @@ impl Replay {
         }
     }
 
-    fn segment(&mut self, fs: &dyn Fs, path: &Path, log: Log, decompress: &mut Decompress<'_>) -> io::Result<()> {
+    /// Replays a segment, and returns whether it ends inside a record.
+    fn segment(&mut self, fs: &dyn Fs, path: &Path, log: Log, decompress: &mut Decompress<'_>) -> io::Result<bool> {
         let bytes = fs.map(path)?;
         self.report.segments += 1;
         let mut wrong = 0u64;
@@ -241,7 +246,7 @@ impl Replay {
         if damage.torn {
             self.report.damage.push(format!("{path}: ends inside a record"));
         }
-        Ok(())
+        Ok(damage.torn)
     }
 
     fn entry(&mut self, log: Log, entry: Entry) {

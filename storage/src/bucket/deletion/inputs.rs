@@ -68,6 +68,12 @@ fn uploaded_at(meta: &BlockInfo) -> Timestamp {
 }
 
 impl DeletionRequest {
+    /// Makes the request spare the samples after `end`.
+    pub fn ending_at(mut self, end: Timestamp) -> Self {
+        self.max_time = self.max_time.min(end);
+        self
+    }
+
     /// Whether the block is in the requested time range, and was first uploaded no later than when the request was
     /// made.
     pub(crate) fn follows(&self, meta: &BlockInfo) -> bool {

@@ -7,7 +7,7 @@
 
 use crate::member::Membership;
 use futures::TryStreamExt as _;
-use model::{env::Env, time::Timestamp};
+use model::{env::Env, label::Labels, tenant::Tenant, time::Timestamp};
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -66,6 +66,33 @@ impl Name {
     }
 }
 
+fn stream(tenant: &Tenant, labels: &Labels) -> u64 {
+    let name = serde_json::to_vec(&(tenant.as_str(), Vec::from_iter(labels.iter())));
+    xxh3_64(&name.expect("a stream holds only text"))
+}
+
+/// Returns whether a node with the visible external `labels` has had series of `tenant` in its head within the last day.
+pub async fn has_writer(
+    bucket: &dyn ObjectStore,
+    tenant: &Tenant,
+    labels: &Labels,
+    now: Timestamp,
+) -> object_store::Result<bool> {
+    for object in bucket.list(Some(&Path::from(DIR))).try_collect::<Vec<_>>().await? {
+        let is_recent = Name::parse(&object.location).is_some_and(|name| now.saturating_sub(name.written) < DELETE_MS);
+        if is_recent && object.size <= CLAIM_BYTES_MAX {
+            let claim: Claim = match bucket.get(&object.location).await {
+                Err(object_store::Error::NotFound { .. }) => continue,
+                found => serde_json::from_slice(&found?.bytes().await?).unwrap_or_default(),
+            };
+            if claim.streams.contains(&stream(tenant, labels)) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
 /// Maps the address of each node of another ring to the tenants for which it writes the same streams as this node.
 type Rivals = BTreeMap<String, BTreeSet<String>>;
 
@@ -117,9 +144,10 @@ impl Writers {
                 .into_iter()
                 .filter(|(_, series)| *series > 0)
             {
-                let labels = node.ingester.visible_labels(&tenant);
-                let stream = serde_json::to_vec(&(tenant.as_str(), Vec::from_iter(labels.iter()))).ok()?;
-                streams.insert(xxh3_64(&stream), tenant.to_string());
+                streams.insert(
+                    stream(&tenant, &node.ingester.visible_labels(&tenant)),
+                    tenant.to_string(),
+                );
             }
         }
         if let Some((_, claimed)) = &mut self.own {
