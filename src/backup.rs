@@ -4,6 +4,7 @@ pub(crate) mod copy;
 pub(crate) mod inventory;
 pub(crate) mod objects;
 pub(crate) mod deletions;
+pub(crate) mod pushed;
 pub(crate) mod identity;
 pub(crate) mod manifest;
 mod lineage;

@@ -13,6 +13,7 @@ mod sync;
 mod samples;
 mod change;
 mod http;
+mod backup;
 
 pub use self::http::{LIST_PATH, PUSH_PATHS};
 pub use purge::Purge;

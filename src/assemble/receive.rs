@@ -162,10 +162,13 @@ impl Build<'_> {
             return Ok(Router::new());
         };
         let settings = self.settings.pushgateway.with_data_dir(&self.settings.data_dir);
-        let parts = (membership.clone(), ingester, receiver.clone());
+        let parts = (membership.clone(), ingester.clone(), receiver.clone());
         let gateway = membership::pushgateway::open(settings, parts, self.security.clone(), &mut self.registry);
         let gateway = gateway.context("load the Pushgateway groups")?;
-        spawn(&self.env, "pushgateway", &self.stop, gateway.clone().run());
+        let interval = self.settings.store_sync_interval;
+        let restores = crate::backup::pushed::follow(self.env.clone(), gateway.clone(), ingester, interval);
+        let both = futures::future::join(gateway.clone().run(), restores);
+        spawn(&self.env, "pushgateway", &self.stop, async { _ = both.await });
         Ok(self.pushgateway.insert(gateway).list_route())
     }
 

@@ -41,6 +41,7 @@ impl Build<'_> {
             gateway: local.gateway.clone(),
             membership: membership.cloned(),
             receiver: receiver.cloned(),
+            pushgateway: self.pushgateway.clone(),
             refusals: self.refusals(receiver),
             admin_api: self.settings.web_enable_admin_api,
             limits_file: self.settings.tenancy.limits_file.clone(),

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::backup_guard::{MARKER, is_backup_bucket};
 use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use model::env::Env;
 use object_store::{ObjectStore, path::Path};
@@ -59,6 +60,8 @@ pub(crate) struct Backup<'a> {
     last: Manifest,
     /// The bytes of earlier copies to read again.
     pub(crate) verify_bytes: u64,
+    /// The encoded Pushgateway groups of each tenant.
+    pub(crate) pushed: BTreeMap<String, Bytes>,
     pub(crate) unread: Unread,
     /// The last listing of the target.
     pub(crate) stored: BTreeMap<Ulid, BlockListing>,
@@ -112,6 +115,7 @@ impl<'a> Backup<'a> {
             scratch,
             last: last.unwrap_or_else(|| Manifest::new(Ulid::nil())),
             verify_bytes: 0,
+            pushed: BTreeMap::new(),
             unread: Unread::default(),
             stored: BTreeMap::new(),
             source,
@@ -264,6 +268,14 @@ impl<'a> Backup<'a> {
         let copies = stream::iter(paths.into_iter().map(copy)).buffer_unordered(OBJECTS_IN_FLIGHT);
         self.manifest.objects = copies.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
         self.manifest.objects.extend(kept);
+        for (tenant, content) in &self.pushed {
+            let digest = manifest::digest(content);
+            let path = manifest::content_path(&digest);
+            if get_optional(target, &path).await?.as_ref() != Some(content) {
+                put(target, &path, content.clone()).await?;
+            }
+            self.manifest.objects.insert(objects::pushed_path(tenant), digest);
+        }
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! The small objects that belong to a backup besides the blocks: rule groups, deletion requests and marks.
+//! The small objects that belong to a backup besides the blocks: rule groups, deletion requests, marks and
+//! Pushgateway groups.
 
 use super::copy::{delete, get_optional, put};
 use anyhow::{Context, Result};
@@ -12,6 +13,9 @@ use storage::bucket::{
 use ulid::{ULID_LEN, Ulid};
 
 pub(crate) const RULES_DIR: &str = "narthex-rules";
+
+/// Where a restore leaves each tenant's Pushgateway groups, until a node has loaded them.
+pub(super) const PUSHED_DIR: &str = "narthex-pushgateway";
 
 /// The number of objects that are read or written concurrently.
 pub(crate) const OBJECTS_IN_FLIGHT: usize = 16;
@@ -31,14 +35,17 @@ pub(crate) enum Kind {
     DeletionState(Ulid),
     /// A mark of this block.
     Mark(Ulid),
+    /// The Pushgateway groups of this tenant.
+    Pushed(String),
 }
 
 impl Kind {
     /// Classifies the object at `path`. Returns `None` if it is not part of a backup.
     pub(crate) fn of(path: &str) -> Option<Self> {
+        let decode = |part| String::from_utf8(URL_SAFE_NO_PAD.decode(part).ok()?).ok();
         match path.split_once('/')? {
+            (PUSHED_DIR, tenant) => decode(tenant).map(Self::Pushed),
             (RULES_DIR, rest) => {
-                let decode = |part| String::from_utf8(URL_SAFE_NO_PAD.decode(part).ok()?).ok();
                 let names: Option<Vec<String>> = rest.split('/').map(decode).collect();
                 let names = names.and_then(|names| names.try_into().ok());
                 Some(names.map_or(Self::RuleStore, Self::RuleGroup))
@@ -50,6 +57,11 @@ impl Kind {
             (id, name) => id.parse().ok().filter(|_| MARKS.contains(&name)).map(Self::Mark),
         }
     }
+}
+
+/// The path of [`Kind::Pushed`].
+pub(super) fn pushed_path(tenant: &str) -> String {
+    format!("{PUSHED_DIR}/{}", URL_SAFE_NO_PAD.encode(tenant))
 }
 
 /// The paths of all objects below `dir`.
@@ -124,6 +136,7 @@ mod tests {
             ),
             ("narthex-deletions/ééééééééééééaé".to_owned(), None),
             (format!("{id}/no-query-mark.json"), Some(Kind::Mark(id))),
+            (pushed_path("a"), Some(Kind::Pushed("a".to_owned()))),
             (format!("{id}/deletion-mark.json"), None),
             (format!("{id}/index"), None),
             ("narthex-manifest.json".to_owned(), None),

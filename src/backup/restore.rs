@@ -34,7 +34,7 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Whether rule groups and limits are restored. They are not if only some samples are selected.
+    /// Whether rule groups, Pushgateway groups and limits are restored. They are not if only some samples are selected.
     pub(crate) fn has_settings(&self) -> bool {
         self.range.is_none() && self.selectors.is_empty()
     }
@@ -59,6 +59,8 @@ pub(crate) struct Report {
     pub(crate) blocks: Vec<Entry>,
     pub(crate) rule_groups: usize,
     pub(crate) deletions: usize,
+    /// The number of tenants whose Pushgateway groups are restored.
+    pub(crate) pushed: usize,
     /// The number of selected items that the target already had.
     pub(crate) present: usize,
     /// The tenants of the selected blocks and rule groups.
@@ -133,6 +135,15 @@ impl Restore<'_> {
         }
         if self.selection.has_settings() {
             self.restore_rules(&mut report).await?;
+            for (kind, path, digest) in self.objects() {
+                if let Kind::Pushed(tenant) = kind
+                    && self.selection.has_tenant(&tenant)
+                {
+                    self.write(&path, digest).await?;
+                    report.pushed += 1;
+                    report.tenants.insert(tenant);
+                }
+            }
         }
         Ok(report)
     }

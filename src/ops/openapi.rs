@@ -69,7 +69,7 @@ const ALWAYS: &[OtherCall] = &[
         answers: &[
             (
                 "200",
-                "The uploaded blocks and undo blocks, and the limits file. With `?partial_response=true`, `problems` says why the bucket may still lack samples.",
+                "The uploaded blocks and undo blocks, the limits file and the Pushgateway groups. With `?partial_response=true`, `problems` says why the bucket may still lack samples.",
                 JSON,
             ),
             ("403", "The admin API is disabled.", JSON),

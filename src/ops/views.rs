@@ -29,7 +29,7 @@ use model::{
     tenant::{Tenant, tenant_of},
 };
 use querier::cluster::Cluster;
-use receiver::{Receiver, api::refusals::Refusals};
+use receiver::{Receiver, api::refusals::Refusals, pushgateway::Pushgateway};
 use serde::Serialize;
 use serde_json::json;
 use std::{path::PathBuf, sync::Arc};
@@ -49,6 +49,7 @@ pub(crate) struct Views {
     pub(crate) gateway: Option<Arc<Gateway>>,
     pub(crate) membership: Option<Arc<Membership>>,
     pub(crate) receiver: Option<Arc<Receiver>>,
+    pub(crate) pushgateway: Option<Arc<Pushgateway>>,
     pub(crate) refusals: Refusals,
     pub(crate) admin_api: bool,
     pub(crate) limits_file: Option<PathBuf>,

@@ -18,6 +18,7 @@ use crate::{
     },
 };
 use anyhow::{Context, bail, ensure};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::Args;
 use config::Secret;
 use model::env::Env;
@@ -64,7 +65,7 @@ pub(crate) struct Backup {
     /// must run with --web.enable-admin-api
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:10902", value_parser = server)]
     server: String,
-    /// Contact no server. The backup then lacks the limits, and the samples that are not uploaded yet
+    /// Contact no server. The backup then lacks the limits, the Pushgateway groups, and the samples that are not uploaded yet
     #[arg(long, conflicts_with = "server")]
     bucket_only: bool,
     /// After a complete backup, delete all but this many complete backups. Default: keep all
@@ -104,6 +105,12 @@ impl Backup {
             let prepared = self.flush().await;
             (flushed, backup.manifest.limits) =
                 prepared.context("upload the server's recent samples (--bucket-only goes without them)")?;
+        }
+        if flushed.pushgateway.is_none() && !self.bucket_only {
+            tracing::warn!("the server is of an earlier release, and gives no Pushgateway groups to a backup");
+        }
+        for (tenant, groups) in flushed.pushgateway.take().into_iter().flatten() {
+            backup.pushed.insert(tenant, BASE64_STANDARD.decode(groups)?.into());
         }
         flushed.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         backup.manifest.problems = flushed.problems;

@@ -343,20 +343,21 @@ impl Restore {
             ));
         }
         say(format_args!(
-            "{} from backup {id} of {}: {} blocks, {} rule groups, {} deletion requests, {limits} sets of limits; \
-             {} items were already there",
+            "{} from backup {id} of {}: {} blocks, {} rule groups, {} deletion requests, {limits} sets of limits, \
+             the Pushgateway groups of {} tenants; {} items were already there",
             if self.dry_run { "would restore" } else { "restored" },
             time_of(id),
             report.blocks.len(),
             report.rule_groups,
             report.deletions,
+            report.pushed,
             report.present,
         ));
         report.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         if !report.failures.is_empty() {
             bail!("the restore is incomplete:\n{}", report.failures.join("\n"));
         }
-        if report.blocks.len() + report.rule_groups + report.deletions + limits > 0
+        if report.blocks.len() + report.rule_groups + report.deletions + report.pushed + limits > 0
             || (self.if_empty && report.present > 0)
         {
             return Ok(ExitCode::SUCCESS);

@@ -6,6 +6,7 @@ use axum::{
     http::{StatusCode, Uri},
     response::Response,
 };
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use config::reload;
 use membership::readers::Ring;
 use querier::cluster::{Outcome, Report, Topic};
@@ -60,6 +61,8 @@ pub(crate) struct Flushed {
     pub(crate) warnings: Vec<String>,
     /// The content of `--limits.file`.
     pub(crate) limits_file: Option<String>,
+    /// The Pushgateway groups of each tenant, in Base64. Release 0.5 sends none.
+    pub(crate) pushgateway: Option<BTreeMap<String, String>>,
 }
 
 pub(super) fn serve(views: &Views) {
@@ -134,6 +137,15 @@ pub(super) async fn flush(State(views): State<Arc<Views>>, uri: Uri) -> Response
         ..summarize(outcomes, members, tolerated)
     };
     flushed.problems.extend(gaps);
+    let pushed = flushed.pushgateway.insert(BTreeMap::new());
+    if let Some(gateway) = &views.pushgateway {
+        match gateway.save().await {
+            Ok(saved) => pushed.extend(
+                (saved.into_iter()).map(|(tenant, groups)| (tenant.to_string(), BASE64_STANDARD.encode(groups))),
+            ),
+            Err(reason) => (flushed.problems).push(format!("the Pushgateway groups cannot be read: {reason}")),
+        }
+    }
     let allows_part = uri
         .query()
         .is_some_and(|query| query.split('&').any(|pair| pair == "partial_response=true"));
