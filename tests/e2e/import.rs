@@ -209,13 +209,8 @@ fn stray_timestamp_adds_only_one_block_and_a_missing_wal_segment_is_reported() -
     assert!(code == 0 && output.contains("2 blocks are in"), "{output}");
     let bucket = narthex.data.join("bucket").metadata()?;
     assert!(bucket.uid() != 0 || bucket.mode() & 0o070 == 0o070, "{bucket:?}");
-    assert!(!output.contains("seems to be in the bucket"), "{output}");
-    let (_, output) = import_with(&source, &narthex, &["--label=site=other"])?;
-    assert_eq!(
-        output.matches("seems to be in the bucket already").count(),
-        2,
-        "{output}"
-    );
+    let (code, output) = import_with(&source, &narthex, &["--label=site=other"])?;
+    assert!(code == 1 && output.contains("with other labels"), "{output}");
     std::fs::remove_file(source.data.join("wal/00000000"))?;
     let (code, output) = import(&source, &narthex)?;
     assert!(code == 1 && output.contains("segment 00000000 is missing"), "{output}");

@@ -8,6 +8,7 @@ pub(crate) mod site;
 mod backup;
 mod recovery;
 mod export;
+mod whole_jobs;
 mod model;
 mod cancellation;
 mod slo;

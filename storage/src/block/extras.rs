@@ -21,6 +21,7 @@ use model::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
+/// The name of a block's file of exemplars.
 pub const EXEMPLARS_FILE: &str = "exemplars";
 pub(crate) const METADATA_FILE: &str = "metadata";
 

@@ -328,14 +328,18 @@ fn backup_of_a_ring_with_a_dead_member_restores_head_rules_limits_and_deletions(
 
     let deployment = Deployment::new()?;
     let (target, which) = (Site::new(&deployment.dir("")?, "")?, format!("--backup={id}"));
-    let report = target.run("tools restore", &[&to, &which, "--limits.file=limits.yml"])?;
-    assert!(report.contains("repeat the restore with --server"), "{report}");
+    elsewhere.run("tools restore --no-limits", &[&to, &which])?;
+    let file = "--limits.file=limits.yml";
+    assert_fails(
+        target.run("tools restore", &[&to, &which, file]),
+        "repeat the restore with --server",
+    );
     assert_eq!(
         std::fs::read(deployment.dir("")?.join("limits.yml"))?,
         std::fs::read(limits)?
     );
     let ring = deployment.ring(|_| vec![RULES_API.to_owned()])?;
-    target.run("tools restore", &[&to, &which, &server_flag(&ring[1])])?;
+    target.run("tools restore", &[&to, &which, file, &server_flag(&ring[1])])?;
     expect_count(&ring[0], "main", Some("3"))?;
     expect_count(&ring[0], "acme", Some("1"))?;
     assert!(
@@ -347,7 +351,7 @@ fn backup_of_a_ring_with_a_dead_member_restores_head_rules_limits_and_deletions(
     let shown: Value = serde_json::from_slice(&ring[1].api().get("/api/v1/cluster/ring")?.body)?;
     assert_eq!(shown["tenants"]["acme"], tenant_limits);
     assert_fails(
-        target.run("tools restore", &[&to, &which, &server_flag(&ring[1])]),
+        target.run("tools restore", &[&to, &which, file, &server_flag(&ring[1])]),
         "nothing to restore",
     );
     Ok(())

@@ -278,7 +278,7 @@ fn neither_an_earlier_loss_nor_the_raw_retention_lets_pruning_take_the_last_copy
     site.run("tools bucket verify --repair --accept-loss", &[])?;
     let first = format!("--backup={}", &back_up()?["backup ".len()..][..26]);
     damage(&site.live_blocks()?[0].0)?;
-    site.run("tools bucket verify --repair", &[])?;
+    site.run("tools bucket verify --repair --accept-loss", &[])?;
     assert_fails(back_up(), "holds samples that vanished");
 
     let flags = ["--compact.enable", "--retention.resolution-raw=1d"];

@@ -201,7 +201,13 @@ fn deleted_series_return_only_on_request() -> Result<()> {
     );
     site.run(Tool::Import, &[])?;
     site.assert_series(&[])?;
-    assert!(site.run(Tool::Import, &["--again"])?.contains("repeat the deletion"));
+    let printed = site.run(Tool::Import, &["--again"])?;
+    site.assert_series(&[])?;
+    let undo = printed.split(' ').find(|word| word.starts_with("--undo-deletion="));
+    for _ in 0..2 {
+        site.run(Tool::Import, &[undo.unwrap()])?;
+        assert_eq!(metas(site.bucket.0.path()).len(), 3);
+    }
     site.assert_series(&["a"])
 }
 

@@ -100,7 +100,7 @@ fn every_shard_is_imported_for_its_tenant_and_survives_compaction() -> Result<()
 }
 
 #[test]
-fn history_continues_in_labelled_series_and_a_later_import_names_the_deletions_that_it_escapes() -> Result<()> {
+fn history_continues_in_labelled_series_and_deletions_apply_to_a_later_import() -> Result<()> {
     let ((source, from), (_target, to), home) = (bucket()?, bucket()?, tempfile::tempdir()?);
     let (config, tenant) = (home.path().join("narthex.yml"), source.path().join("default-tenant"));
     fs::write(&config, "label: [region=eu]\nweb.enable-admin-api: true")?;
@@ -110,7 +110,7 @@ fn history_continues_in_labelled_series_and_a_later_import_names_the_deletions_t
     );
     let import = || narthex(&["tools", "bucket", "import-mimir", &config, &from, &to]);
     write_shard(&tenant, 1)?;
-    assert!(!import()?.contains("warning"));
+    assert!(!import()?.contains("--undo-deletion"));
     let node = Launch::narthex(home.path())?.with(&config).with(&to).start()?;
     eventually(|| {
         ensure!(node.api().instant(r#"m1{region="eu"}"#, AT)?.series.len() == 1);
@@ -118,9 +118,17 @@ fn history_continues_in_labelled_series_and_a_later_import_names_the_deletions_t
     })?;
     Client::new(&node.launch().url, &[], TIMEOUT).post("/api/v1/admin/tsdb/delete_series?match%5B%5D=m1", "", b"")?;
     write_shard(&source.path().join("other"), 1)?;
-    assert!(!import()?.contains("warning"));
+    assert!(!import()?.contains("--undo-deletion"));
     write_shard(&tenant, 1)?;
-    assert!(import()?.contains("repeat the deletion"));
+    assert!(import()?.contains("--undo-deletion"));
+    // Listing the deletions starts with a sync.
+    assert!(
+        node.api()
+            .get("/api/v1/admin/tsdb/deletions")?
+            .text()
+            .contains(r#""pendingBlocks":2"#)
+    );
+    assert!(node.api().instant("m1", AT)?.series.is_empty());
     Ok(())
 }
 

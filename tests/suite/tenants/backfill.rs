@@ -367,7 +367,7 @@ async fn an_empty_month_before_the_range_costs_few_queries_and_hides_no_old_inpu
         ("e", "count_over_time(d[30d])"),
     ];
     let (is_done, text) = site.fill(0, 0, &rules);
-    assert!(is_done && text.contains("skipped 6 times"), "{text}");
+    assert!(!is_done && text.contains("skipped 6 times"), "{text}");
     assert_eq!([site.values("c").await, site.values("e").await], ["1 2 3 4 5 6", ""]);
     let metrics = site
         .server
