@@ -172,7 +172,7 @@ impl Backup {
 
     async fn flush(&self) -> anyhow::Result<(Flushed, Limits)> {
         let client = self.credentials.client(&self.server, FLUSH_TIMEOUT)?;
-        let url = format!("{}/api/v1/admin/flush", self.server);
+        let url = format!("{}/api/v1/admin/flush?partial_response=true", self.server);
         let mut flushed: Flushed = serde_json::from_value(call(client.post(&url), &url).await?["data"].take())?;
         let limits = Limits {
             file: flushed.limits_file.take(),
