@@ -3,6 +3,9 @@
 use model::{label::Labels, matcher::Matcher, tenant::Tenant, time::Timestamp};
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
+/// The file in the data directory whose presence shows that the node no longer uses its embedded bucket.
+pub const EMBEDDED_LEFT_FILE: &str = "embedded-bucket-left";
+
 /// The Thanos component that an ingester replaces. The ingester's blocks get the external labels that the component
 /// would give them, without a generated replica label.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,16 +8,14 @@ use crate::{
     settings::{Settings, bucket},
 };
 use anyhow::{Context as _, ensure};
+use ingest::settings::EMBEDDED_LEFT_FILE;
 use model::env::Env;
 use storage::bucket::list_blocks;
 use ulid::Ulid;
 
-/// The file whose presence shows that the node no longer uses its embedded bucket.
-const LEFT_FILE: &str = "embedded-bucket-left";
-
 /// Fails if a node that ingests with these settings would lose sight of its embedded bucket's blocks or rule groups.
 pub(super) async fn check(settings: &Settings, env: &Env) -> anyhow::Result<()> {
-    let (dir, marker) = (&settings.data_dir, settings.data_dir.join(LEFT_FILE));
+    let (dir, marker) = (&settings.data_dir, settings.data_dir.join(EMBEDDED_LEFT_FILE));
     let Ok(embedded) = bucket::open_own(dir, env) else {
         return Ok(());
     };

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     commit::delete::selected,
+    settings::EMBEDDED_LEFT_FILE,
     state::{
         Core,
         local_blocks::{Local, LocalBlock, UPLOADED_AS_HINT, Upload, tenant_of},
@@ -29,9 +30,6 @@ use storage::{
     file::if_exists,
 };
 use ulid::Ulid;
-
-/// The file whose presence shows that the node no longer uses its embedded bucket.
-const EMBEDDED_LEFT_FILE: &str = "embedded-bucket-left";
 
 /// What a purge erases.
 pub(super) struct Purge {
