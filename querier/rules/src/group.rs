@@ -131,8 +131,11 @@ pub(crate) struct Services {
     /// The tenant and name of each metric that is recorded by more than one loaded group.
     pub(crate) shared_names: RwLock<HashSet<(Tenant, String)>>,
     /// The loaded recording rules, by tenant and name.
-    pub(crate) recorders: RwLock<HashMap<(Tenant, String), Vec<Arc<RuleSpec>>>>,
+    pub(crate) recorders: RwLock<HashMap<(Tenant, String), Recorders>>,
 }
+
+/// The rules that record one metric.
+type Recorders = Vec<Arc<RuleSpec>>;
 
 /// Counts of the rule evaluations in one run of a group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use config::Node;
 use model::{
     env::within,
     label::METRIC_NAME,
-    time::{Moment, TimeRange, Timestamp},
+    time::{TimeRange, Timestamp},
 };
 use reqwest::Method;
 use std::time::Duration;

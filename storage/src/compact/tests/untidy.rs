@@ -8,7 +8,11 @@ use crate::{
     gateway::{Gateway, GatewaySettings},
     index::{IndexWriter, Scan},
 };
-use model::{env::Fs as _, label::Labels, select::SelectRequest};
+use model::{
+    env::Fs as _,
+    label::Labels,
+    select::{SelectRequest, SelectTenants as _},
+};
 use proptest::prelude::*;
 use std::{ops::Range, path::Path, sync::Arc};
 use ulid::Ulid;
