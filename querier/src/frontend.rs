@@ -19,7 +19,7 @@ pub(crate) use grid::CELLS_MAX;
 pub(crate) use lru::{Key, Lru};
 pub(crate) use merge::Merged;
 pub(crate) use reach::Reach;
-pub use redis::RedisUrl;
+pub use redis::{REDIS_EXPIRY, RedisUrl};
 
 use bytes::Bytes;
 use cache::Cache;

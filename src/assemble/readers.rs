@@ -116,6 +116,7 @@ impl Build<'_> {
             named: self.settings.store_readers.clone(),
             endpoints: Arc::downgrade(endpoints),
             confirmed: Mutex::default(),
+            has_redis: self.settings.frontend.redis_url.is_some(),
             env: self.env.clone(),
             security: self.security.clone(),
         })
@@ -142,6 +143,8 @@ struct Everywhere {
     endpoints: Weak<EndpointSet>,
     /// The ids of the purges after which all announced readers have synced, and so have cleared their caches.
     confirmed: Mutex<BTreeSet<String>>,
+    /// Whether query results are cached in Redis.
+    has_redis: bool,
     env: Env,
     security: Security,
 }
@@ -264,6 +267,13 @@ impl Administer for Everywhere {
                         .extend(remains.is_empty().then(|| report.status.id.clone()));
                     report.remains.clone_from(&remains);
                 }
+            }
+            let expired = self.env.clock.now() - querier::frontend::REDIS_EXPIRY.as_millis() as i64;
+            for report in reports.iter_mut().filter(|report| self.has_redis && report.is_purge) {
+                let text = "Redis may have cached query results until a day after the purge";
+                report
+                    .remains
+                    .extend((report.status.created > expired).then(|| text.to_owned()));
             }
             Ok(reports)
         })

@@ -37,8 +37,8 @@ const IDLE_CONNECTIONS_MAX: usize = 16;
 /// The maximum number of concurrent writes; further ones are dropped.
 const WRITES_MAX: usize = 4;
 
-/// Seconds after which Redis may drop an entry.
-const EXPIRY: &[u8] = b"86400";
+/// The time after which Redis drops an entry.
+pub const REDIS_EXPIRY: Duration = Duration::from_secs(86_400);
 
 const LINE_BYTES_MAX: u64 = 1024;
 
@@ -231,7 +231,13 @@ impl Redis {
             for (key, value) in entries {
                 let name = this.name(&key);
                 let value = [&value[..], &checksum(&name, &value)].concat();
-                pipeline.add(&[b"SET", &name, &value, b"EX", EXPIRY]);
+                pipeline.add(&[
+                    b"SET",
+                    &name,
+                    &value,
+                    b"EX",
+                    REDIS_EXPIRY.as_secs().to_string().as_bytes(),
+                ]);
             }
             this.send(&pipeline, 0, WRITE_TIMEOUT).await;
             drop((permit, charge));
