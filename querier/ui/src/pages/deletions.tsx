@@ -108,7 +108,11 @@ function NewDeletion({ tenant, onDone }: Props) {
           <button type="submit" class="primary">
             Preview
           </button>
-          <button type="button" disabled={!reply || !(reply.data.series || draft.purge)} onClick={() => setConfirming(true)}>
+          <button
+            type="button"
+            disabled={!reply || !(reply.data.series || draft.purge)}
+            onClick={() => setConfirming(true)}
+          >
             Delete…
           </button>
         </div>
