@@ -162,10 +162,6 @@ pub struct Settings {
     )]
     pub objstore_config_file: Option<PathBuf>,
 
-    /// Start with a configured bucket although the embedded one has history that was not copied to it
-    #[arg(long = "objstore.leave-embedded", env = "NARTHEX_OBJSTORE_LEAVE_EMBEDDED", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
-    pub objstore_leave_embedded: bool,
-
     /// The same YAML inline
     #[arg(
         long = "objstore.config",
@@ -176,6 +172,10 @@ pub struct Settings {
         help_heading = "Bucket"
     )]
     pub objstore_config: Option<String>,
+
+    /// Start with a configured bucket although the embedded one has history that was not copied to it
+    #[arg(long = "objstore.leave-embedded", env = "NARTHEX_OBJSTORE_LEAVE_EMBEDDED", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
+    pub objstore_leave_embedded: bool,
 
     /// How often to list the bucket for new blocks
     #[arg(long = "store.sync-interval", env = "NARTHEX_STORE_SYNC_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = duration, help_heading = "Store gateway and StoreAPI")]

@@ -5,6 +5,7 @@
 //! no notice.
 
 use super::{Build, local::Local};
+use crate::backup::objects::pushed_path;
 use crate::notices::{self, Notice, Posted};
 use axum::Router;
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use model::{
     time::TimeRange,
 };
 use object_store::ObjectStore;
+use object_store::ObjectStoreExt as _;
 use proto::grpc::{inspect, security::Security, unary::UnaryClient};
 use querier::EndpointSet;
 use serde::{Deserialize, Serialize};
@@ -266,6 +268,12 @@ impl Administer for Everywhere {
                         .lock()
                         .extend(remains.is_empty().then(|| report.status.id.clone()));
                     report.remains.clone_from(&remains);
+                }
+            }
+            let restored = pushed_path(tenant.as_str());
+            if reports.iter().any(|report| report.is_purge) && self.store.head(&(*restored).into()).await.is_ok() {
+                for report in reports.iter_mut().filter(|report| report.is_purge) {
+                    (report.remains).push(format!("a restore has left {restored}, which no node has loaded yet"));
                 }
             }
             let expired = self.env.clock.now() - querier::frontend::REDIS_EXPIRY.as_millis() as i64;

@@ -13,7 +13,9 @@ use http::{
 };
 use ingest::Ingester;
 use membership::Membership;
-use model::{env::Env, relabel::Relabel, tenant::Tenant};
+use model::{
+    env::Env, external::rewrite_selectors, matcher::Matcher, relabel::Relabel, tenant::Tenant, time::Timestamp,
+};
 use promql::value::VectorSample;
 use proto::peer::{Error, Method, Topic};
 use querier::Querier;
@@ -211,7 +213,7 @@ impl Build<'_> {
                 .with_metrics(registry),
         };
         let sink: Arc<dyn Sink> = match destinations {
-            None => Arc::new(ReceiverSink(receiver)),
+            None => Arc::new(ReceiverSink(receiver, local.ingester.clone())),
             Some(destinations) => {
                 let (dir, mut tenancy) = (settings.data_dir.join("rule-queue"), Tenancy::default());
                 (tenancy.default_tenant, tenancy.headers) = (tenant.clone(), settings.tenancy.headers.clone());
@@ -266,9 +268,22 @@ impl Build<'_> {
 
 /// A sink that sends rule results through the receiver like any other write, so that they are replicated and subject to
 /// the tenant's limits.
-struct ReceiverSink(Arc<Receiver>);
+struct ReceiverSink(Arc<Receiver>, Option<Arc<Ingester>>);
 
 impl Sink for ReceiverSink {
+    fn purges(&self, tenant: &Tenant, at: Timestamp) -> Vec<Vec<Matcher>> {
+        /// How long after its request a purge may reach this node.
+        const DELAY_MS: i64 = 120_000;
+        let Some(ingester) = &self.1 else { return Vec::new() };
+        let records = ingester.deletion_records();
+        let purges = records.iter().map(|record| &record.request).filter(|request| {
+            let is_recent = request.created() >= at - DELAY_MS && request.requested_range().contains(at);
+            request.is_purge() && request.tenant() == tenant.as_str() && is_recent
+        });
+        let selectors = purges.filter_map(|request| request.matchers().ok());
+        Vec::from_iter(selectors.flat_map(|selectors| rewrite_selectors(selectors, &ingester.visible_labels(tenant))))
+    }
+
     fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let mut outcome = Ok(());

@@ -60,7 +60,7 @@ impl Kind {
 }
 
 /// The path of [`Kind::Pushed`].
-pub(super) fn pushed_path(tenant: &str) -> String {
+pub(crate) fn pushed_path(tenant: &str) -> String {
     format!("{PUSHED_DIR}/{}", URL_SAFE_NO_PAD.encode(tenant))
 }
 

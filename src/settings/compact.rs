@@ -184,7 +184,7 @@ fn period(text: &str) -> Result<Duration, String> {
             .and_then(|count| count.parse::<u32>().ok())
             .map(u64::from)
         {
-            Some(count @ 1..) => Err(format!(
+            Some(count @ 1..=240) => Err(format!(
                 "m means minutes: write {}d for {count} months, or {}s for {count} minutes",
                 count * 30,
                 count * 60

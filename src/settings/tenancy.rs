@@ -31,6 +31,11 @@ pub struct TenancySettings {
     #[arg(
         long = "grpc.allow-unauthenticated",
         env = "NARTHEX_GRPC_ALLOW_UNAUTHENTICATED",
+        value_name = "BOOL",
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
         help_heading = "Security"
     )]
     pub grpc_allow_unauthenticated: bool,

@@ -55,7 +55,7 @@ pub(super) struct Repeat {
     pub(super) again: bool,
     /// Also import the samples that this deletion covers (repeatable)
     #[arg(long, value_name = "ID")]
-    undo_deletion: Vec<Ulid>,
+    pub(super) undo_deletion: Vec<Ulid>,
 }
 
 /// The refusal of a block that an earlier import has added with other labels.

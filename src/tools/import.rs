@@ -185,7 +185,7 @@ impl Import {
                 conflicts.push(format!("block {id} is downsampled; use `tools bucket upload-blocks`"));
                 return Err("it is downsampled".to_owned());
             }
-            match self.repeat.again {
+            match self.repeat.again || !self.repeat.undo_deletion.is_empty() {
                 true => Ok(true),
                 false => present.select(block, &labels, default_tenant.as_str(), (&mut conflicts, &mut refusal)),
             }

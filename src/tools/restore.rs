@@ -357,7 +357,8 @@ impl Restore {
         if !report.failures.is_empty() {
             bail!("the restore is incomplete:\n{}", report.failures.join("\n"));
         }
-        if report.blocks.len() + report.rule_groups + report.deletions + report.pushed + limits > 0
+        if report.blocks.len() + report.rule_groups + report.deletions + limits > 0
+            || (report.pushed > 0 && report.present == 0)
             || (self.if_empty && report.present > 0)
         {
             return Ok(ExitCode::SUCCESS);

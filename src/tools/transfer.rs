@@ -129,7 +129,17 @@ impl Replicate {
                     return Ok(());
                 }
                 if let Some(holder) = present.holder(meta) {
+                    let mut undone = own.iter().map(|stored| &*stored.request);
+                    let is_undone = |request: &&DeletionRequest| {
+                        self.undo_deletion.contains(&request.deletion_id()) && request.covers(meta)
+                    };
+                    if let Some(deletion) = undone.find(is_undone).map(|request| request.deletion_id()) {
+                        bail!(
+                            "the target has it without the samples of {deletion}; `tools bucket upload-blocks --undo-deletion` adds them"
+                        );
+                    }
                     let Some(reason) = known_damage(&copies, holder).await? else {
+                        ensure!(meta.open_losses().is_empty(), "{}", meta.open_losses().join("; "));
                         return Ok(());
                     };
                     ensure!(

@@ -12,7 +12,10 @@ fn a_ruler_without_labels_reads_a_quarantined_block_from_the_bucket() -> Result<
     let mut launch = Launch::narthex(home.path())?.with("--compat.thanos").with(&flag);
     launch.arguments.insert(0, "rule".to_owned());
     let query = format!("--query=http://{}", launch.url.authority);
-    let launch = launch.with(&query).with("--web.enable-admin-api");
+    let launch = launch
+        .with(&query)
+        .with("--web.enable-admin-api")
+        .with("--http.data-api");
     let (ruler, now) = (launch.start()?, now_ms());
     ensure!(ruler.probe().push_one("m", now, 1.0)?.status == 204);
     let mut cut = Command::new(loadtest::harness::process::narthex_binary()?);

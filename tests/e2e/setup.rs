@@ -153,14 +153,14 @@ fn a_querier_reports_other_settings_than_its_ring_but_not_than_its_endpoints() -
 }
 
 #[test]
-fn check_config_warns_of_a_grpc_port_that_bypasses_credentials() -> Result<()> {
+fn check_config_warns_of_an_allowed_grpc_port_that_bypasses_credentials() -> Result<()> {
     let home = tempfile::tempdir()?;
     let web = file(home.path(), "web.yml", TOKENS)?;
     for (address, is_open) in [(":10901", true), ("127.0.0.1:10901", false)] {
         let settings = file(
             home.path(),
             "narthex.yml",
-            &format!("web.config.file: {web}\ngrpc.address: '{address}'"),
+            &format!("web.config.file: {web}\ngrpc.address: '{address}'\ngrpc.allow-unauthenticated: true"),
         )?;
         assert_eq!(
             narthex(&["check", "config", &settings])?.contains("HTTP needs credentials"),

@@ -20,7 +20,9 @@ impl Ingester {
     /// Records that the WAL of the program that this node replaces has lost samples of `tenant` in `range`. Returns the
     /// ID of the record.
     pub fn record_imported_loss(&self, tenant: &Tenant, range: TimeRange) -> io::Result<Ulid> {
-        let (id, mut extent) = (new_ulid(&self.core), Extent::default());
+        // Accepting a loss looks only at blocks whose IDs are about as new as its own, and imported blocks have old IDs.
+        let id = Ulid::from_parts(range.min.max(0) as u64, new_ulid(&self.core).random());
+        let mut extent = Extent::default();
         extent.tenants.insert(tenant.to_string(), vec![(range.min, range.max)]);
         let quarantine = &self.core.blocks.quarantine;
         quarantine.mark_log_damaged(id, BTreeSet::new(), extent);

@@ -129,6 +129,15 @@ impl Alerts {
         resolved.for_each(|tracked| tracked.sent_at = None);
     }
 
+    /// Ends `keep_firing_for` for the alerts whose series `is_purged`, so that they resolve unless they are found again.
+    pub(crate) fn release(&mut self, is_purged: impl Fn(&Labels) -> bool) {
+        for Tracked { alert, .. } in self.tracked.values_mut() {
+            if alert.state == AlertState::Firing && is_purged(&state_series(&alert.labels, alert.state)) {
+                alert.keep_firing_since = Some(0);
+            }
+        }
+    }
+
     /// Updates the tracked alerts with `found`, the result of the evaluation at `at`. The `active_at` of an alert in
     /// `found` is used only if that alert is not already active.
     pub(crate) fn update(&mut self, spec: &AlertingSpec, mut found: BTreeMap<Labels, Alert>, at: Timestamp) {

@@ -120,6 +120,11 @@ pub trait Sink: Send + Sync {
     fn delivered<'a>(&'a self, _tenant: &'a Tenant) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async { Ok(()) })
     }
+
+    /// Returns the selectors of the purges that may have erased the samples that `tenant` has just written for `at`.
+    fn purges(&self, _tenant: &Tenant, _at: Timestamp) -> Vec<Vec<model::matcher::Matcher>> {
+        Vec::new()
+    }
 }
 
 /// Turns a panic in `query` into a failure. Rule groups are services, and a tenant's query must not stop the process.

@@ -33,6 +33,7 @@ use std::{
     time::Duration,
 };
 use storage::{
+    block::BlockInfo,
     bucket::{
         Corrections, Decision, DeletionRequest, DeletionState, UndoBlocks, clear_undo_staging, decide_deletion,
         read_deletion,
@@ -487,7 +488,10 @@ impl Administer for Deletions {
             self.gateway.load(tenant).await;
             let mut older = self.gateway.blocks_of(tenant);
             let is_local = |id: &Ulid| blocks.iter().any(|meta| meta.ulid == *id) || local.blocks.contains(id);
-            older.retain(|meta| meta.min_time < since && !meta.compaction.sources.iter().all(is_local));
+            let is_imported = |meta: &BlockInfo| meta.thanos.as_ref().is_some_and(|thanos| thanos.source == "import");
+            older.retain(|meta| {
+                (meta.min_time < since || is_imported(meta)) && !meta.compaction.sources.iter().all(is_local)
+            });
             rest.extend(older.first().map(|first| {
                 format!(
                     "{} blocks that only the bucket has, such as {}",

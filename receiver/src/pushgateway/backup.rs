@@ -3,7 +3,8 @@
 use super::{
     Pushgateway,
     body::labels_of,
-    group::{Family, Group, Input, PUSH_TIME, Writer},
+    group::{Group, Input, PUSH_TIME, Writer},
+    purge::strip,
 };
 use model::{label::Labels, memory::Demand, tenant::Tenant, time::Timestamp};
 use std::{collections::BTreeMap, sync::Arc};
@@ -34,8 +35,8 @@ impl Pushgateway {
         Ok(saved.into_iter().map(|(tenant, out)| (tenant, out.0)).collect())
     }
 
-    /// Stores groups from [`Self::save`] on a quorum. Later pushes take precedence. A metric is left out if `is_deleted`
-    /// holds for one of its series and the time of its push.
+    /// Stores groups from [`Self::save`] on a quorum. Later pushes take precedence. A series is left out if `is_deleted`
+    /// holds for it and the time of its push.
     pub async fn restore(
         self: &Arc<Self>,
         saved: &[u8],
@@ -49,11 +50,12 @@ impl Pushgateway {
         let mut input = Input::new(saved);
         while !input.rest().is_empty() {
             let mut group = Group::read(&mut input)?;
-            let is_kept = |family: &Family| {
-                let mut series = family.series().filter_map(labels_of);
-                !series.any(|labels| is_deleted(&group.tenant, &labels, family.version.at))
-            };
-            group.families.retain(|_, family| is_kept(family));
+            group.families.retain(|_, family| {
+                let pushed = family.version.at;
+                strip(family, |series| {
+                    labels_of(series).is_some_and(|labels| is_deleted(&group.tenant, &labels, pushed))
+                })
+            });
             if group.families.is_empty() && is_deleted(&group.tenant, &group.gauge_labels(PUSH_TIME), group.newest().at)
             {
                 continue;

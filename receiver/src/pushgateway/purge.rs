@@ -18,6 +18,9 @@ use proto::protobuf::{Reader, put_bytes};
 /// The field of a remote write request that holds a series.
 const SERIES_FIELD: u32 = 1;
 
+/// A range that ends this shortly before the request is meant to end at the present.
+const PRESENT_MS: i64 = 5 * 60_000;
+
 /// A purge of series.
 #[derive(Debug, Clone)]
 pub struct Purge {
@@ -47,30 +50,32 @@ impl Purge {
     /// Returns what the purge leaves of a group or a tombstone. A range that ends before the group does leaves all of it.
     pub(super) fn apply(&self, mut group: Group) -> Option<Group> {
         let newest = group.newest().at;
-        let end = if group.is_live() { self.at } else { newest.min(self.at) };
+        let until = self.range.max.clamp(self.at - PRESENT_MS, self.at);
+        let end = if group.is_live() { until } else { newest.min(until) };
         if group.tenant != self.tenant || !self.range.contains(end) {
             return Some(group);
         }
-        (group.families).retain(|_, family| family.version.at > self.at || self.strip(family));
+        (group.families)
+            .retain(|_, family| family.version.at > self.at || strip(family, |series| self.selects(series)));
         let is_purged = |name| self.matches(&group.gauge_labels(name));
         let is_gone = newest <= self.at && group.families.is_empty() && is_purged(PUSH_TIME) && is_purged(FAILURE_TIME);
         (!is_gone).then_some(group)
     }
+}
 
-    /// Removes the selected series from a family. Returns `false` if those were its last.
-    fn strip(&self, family: &mut Family) -> bool {
-        if !family.series().any(|series| self.selects(series)) {
-            return true;
-        }
-        let (mut reader, mut data) = (Reader::new(&family.data), Vec::new());
-        while let Ok(Some(tag)) = reader.tag()
-            && let Ok(message) = reader.bytes()
-        {
-            if tag.field != SERIES_FIELD || !self.selects(message) {
-                put_bytes(&mut data, tag.field, message);
-            }
-        }
-        family.data = data.into();
-        family.series().next().is_some()
+/// Removes the selected series from a family. Returns `false` if those were its last.
+pub(super) fn strip(family: &mut Family, selects: impl Fn(&[u8]) -> bool) -> bool {
+    if !family.series().any(&selects) {
+        return true;
     }
+    let (mut reader, mut data) = (Reader::new(&family.data), Vec::new());
+    while let Ok(Some(tag)) = reader.tag()
+        && let Ok(message) = reader.bytes()
+    {
+        if tag.field != SERIES_FIELD || !selects(message) {
+            put_bytes(&mut data, tag.field, message);
+        }
+    }
+    family.data = data.into();
+    family.series().next().is_some()
 }

@@ -580,7 +580,7 @@ mod tests {
             range: model::time::TimeRange::new(0, until),
             at: NOW,
         };
-        for (id, job, until) in [(1, "a", NOW), (2, "purged in the past", NOW - 1)] {
+        for (id, job, until) in [(1, "a", NOW), (2, "purged in the past", NOW - HOUR / 2)] {
             store.merge(push(job, NOW - HOUR)).await.unwrap();
             store.note_purge(purge(id, job, until));
         }

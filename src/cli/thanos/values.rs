@@ -157,6 +157,8 @@ pub(super) fn local_retention(line: &mut Line, flag: &Flag) -> Result<()> {
             flag,
             "local blocks are deleted once they are uploaded, and served from the bucket",
         ),
+        // The native flag refuses minutes alone.
+        false if flag.value.ends_with('m') => line.set("retention", &format!("{}0s", flag.value)),
         false => line.set("retention", &flag.value),
     }
     Ok(())

@@ -408,8 +408,7 @@ impl Attempt<'_> {
         let ids = input
             .readable_ids(|error| self.tolerate::<()>(input, None, Err(error)).map(drop))?
             .into_iter();
-        let mut sorts =
-            self.relabel.is_some() || self.mending.is_some() || input.has_unsorted_labels(ids.as_slice())?;
+        let mut sorts = self.relabel.is_some() || self.mending.is_some() || !input.are_in_order(ids.as_slice())?;
         for name in self
             .replica_labels()
             .iter()
@@ -626,24 +625,19 @@ pub(super) fn read_all(
     mut check: impl FnMut(&Chunk) -> Result<(), String>,
 ) -> Result<(u64, u64), CompactError> {
     let input = Input::open(fs, block)?;
-    let ids = input.series_ids()?;
-    let (is_ordered, mut ids) = (!input.has_unsorted_labels(&ids)?, ids.into_iter().peekable());
-    let (mut series, mut chunks, mut last) = (0, 0, None);
+    let mut ids = input.series_ids()?.into_iter().peekable();
+    let (mut series, mut chunks) = (0, 0);
     while ids.peek().is_some() {
         let entries = input.map_entries()?;
         let (mut view, mut bytes) = (input.view(&entries), 0);
         while let Some(id) = ids.next_if(|_| bytes < BATCH_BYTES) {
             let (labels, references) = view.series(id)?;
-            if is_ordered && last.as_ref().is_some_and(|last| *last > labels) {
-                return Err(input.damaged(format!("series {labels} is out of order")));
-            }
             for reference in &references {
                 let chunk = view.chunk(id, reference)?;
                 check(&chunk).map_err(|reason| input.damaged(format!("series {labels}: {reason}")))?;
                 bytes += chunk.data.len();
             }
             (series, chunks, bytes) = (series + 1, chunks + references.len() as u64, bytes + ENTRY_BYTES);
-            last = Some(labels);
         }
     }
     extras::verify(fs, block)?;

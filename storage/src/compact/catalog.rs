@@ -339,14 +339,22 @@ impl Catalog {
         cutoff.map_or(periods, |end| periods.at_most(age(end)))
     }
 
-    /// Estimates how much history the retention by size holds, in milliseconds, if there is such a retention.
-    pub(super) fn time_that_fits(&self, settings: &CompactorSettings) -> Option<i64> {
-        let bytes_max = Some(settings.retention.bytes_max).filter(|bytes| *bytes > 0)?;
-        let live = || self.described().filter(|(stored, _)| stored.cause().is_none());
-        let bytes: u64 = live().map(|(stored, _)| stored.bytes()).sum();
-        let span =
-            (live().map(|(_, meta)| meta.max_time).max()?).saturating_sub(live().map(|(_, meta)| meta.min_time).min()?);
-        Some((span as f64 * bytes_max as f64 / bytes.max(1) as f64) as i64)
+    /// Returns the longest time range into which blocks may be merged. A block expires as a whole, so all blocks of a
+    /// range must be a small part of a retention by size.
+    pub(super) fn range_max(&self, settings: &CompactorSettings) -> i64 {
+        let bytes_max = settings.retention.bytes_max / 7;
+        let fits = |length: &i64| {
+            let mut ranges = BTreeMap::<i64, f64>::new();
+            for (stored, meta) in self.described().filter(|(stored, _)| stored.cause().is_none()) {
+                let share = (*length as f64 / meta.max_time.saturating_sub(meta.min_time).max(1) as f64).min(1.0);
+                *ranges.entry(meta.min_time.div_euclid(*length)).or_default() += stored.bytes() as f64 * share;
+            }
+            ranges.values().all(|bytes| *bytes <= bytes_max as f64)
+        };
+        match settings.retention.bytes_max {
+            0 => i64::MAX,
+            _ => super::plan::RANGES.into_iter().rfind(fits).unwrap_or(0),
+        }
     }
 
     /// Computes the cutoff for the retention by size. It counts the blocks that would stay without a size limit, even

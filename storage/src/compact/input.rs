@@ -9,7 +9,7 @@ use crate::{
     bucket::BlockDeletions,
     chunk::column::expand_aggregates,
     columnar::Reader,
-    index::{ChunkRef, Index, RawSeries, SeriesBytes, SeriesReader, has_unsorted_labels},
+    index::{ChunkRef, Index, RawSeries, SeriesBytes, SeriesReader, are_in_order},
 };
 use bytes::Bytes;
 use model::{
@@ -153,15 +153,18 @@ impl<'a> Input<'a> {
         Ok(ids)
     }
 
-    /// Whether a series has unsorted labels, so that [`Self::series_ids`] may not be in label order.
-    pub(super) fn has_unsorted_labels(&self, ids: &[u32]) -> io::Result<bool> {
+    /// Whether the series `ids` are in label order.
+    pub(super) fn are_in_order(&self, ids: &[u32]) -> io::Result<bool> {
+        let Source::Index(index) = &self.source else {
+            return Ok(true);
+        };
         for ids in ids.chunks(IDS_PER_MAPPING) {
             let entries = self.map_entries()?;
-            if ids.iter().filter_map(|id| entries.entry(*id)).any(has_unsorted_labels) {
-                return Ok(true);
+            if !are_in_order(ids.iter().filter_map(|id| entries.entry(*id)), index.symbol_number("")) {
+                return Ok(false);
             }
         }
-        Ok(false)
+        Ok(true)
     }
 
     /// The time ranges of the readable chunks among the series `ids` that reach outside the block's.

@@ -41,8 +41,7 @@ pub(super) fn policy(catalog: &Catalog, settings: &CompactorSettings, stream: &S
         // Limit the inputs to two fifths of the free space. The result may take as much again, which leaves a fifth for
         // other users of the disk, such as the WAL.
         bytes_max: free / 5 * 2,
-        // A block expires as a whole, so it must be a small part of what fits.
-        range_max: catalog.time_that_fits(settings).map_or(i64::MAX, |time| time / 7),
+        range_max: catalog.range_max(settings),
         format: settings.block_format,
         convert: settings.block_format != BlockFormat::Thanos && settings.scope == Scope::All,
     }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     block::{add_interval, is_covered},
-    index::{ChunkRef, FoundSeries, Matching, Scan, SeriesBytes as _, has_unsorted_labels},
+    index::{ChunkRef, FoundSeries, Matching, Scan, SeriesBytes as _, are_in_order},
     merge::external_labels::with_external,
     warnings::Gaps,
 };
@@ -89,7 +89,7 @@ pub(super) struct BlockCursor {
     /// Collects the warnings about data that is missing from the result.
     gaps: Arc<Gaps>,
     /// The series that wait to be sorted at the end. All must, if a series label has the name of an external label, or
-    /// if the block has a series with unsorted labels.
+    /// if the block's series are out of order.
     unsorted: Option<VecDeque<Part>>,
     /// The labels of the last series that became ready.
     last: Option<Labels>,
@@ -202,8 +202,11 @@ impl BlockCursor {
                 }
             };
             self.next += ids.len();
-            let mut stored = ids.iter().filter_map(|id| entries.entry(*id));
-            if self.unsorted.is_none() && self.index.pages.is_none() && stored.any(has_unsorted_labels) {
+            let stored = ids.iter().filter_map(|id| entries.entry(*id));
+            if self.unsorted.is_none()
+                && self.index.pages.is_none()
+                && !are_in_order(stored, self.index.symbol_number(""))
+            {
                 self.block.status.unsorted.store(true, Ordering::Relaxed);
                 self.order.finish(self.unsorted.insert(VecDeque::new()));
             }
@@ -281,7 +284,7 @@ impl BlockCursor {
         Ok(found)
     }
 
-    /// Makes the series that waited ready. Fails if unsorted labels showed only after later series had been returned;
+    /// Makes the series that waited ready. Fails if the disorder showed only after later series had been returned;
     /// the next query sorts the block from the start.
     fn release_sorted(&mut self) -> Result<(), SelectError> {
         let Some(mut parts) = self.unsorted.take() else {
@@ -290,7 +293,7 @@ impl BlockCursor {
         parts.make_contiguous().sort_by(|a, b| a.labels.cmp(&b.labels));
         if (parts.front().zip(self.last.as_ref())).is_some_and(|(first, last)| first.labels <= *last) {
             let ulid = self.block.ulid();
-            let text = format!("block {ulid} has series with unsorted labels; repeat the query");
+            let text = format!("block {ulid} has unsorted series; repeat the query");
             return Err(SelectError::unavailable(text));
         }
         self.ready.append(&mut parts);

@@ -57,6 +57,7 @@ pub use deletions::part_for_copies;
 pub(crate) use owners::owners;
 pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};
 pub use root::ListingId;
+pub use saved::newest_known_block;
 pub use settings::{GatewaySettings, TimeBound};
 pub use state::{Hidden, UnreadableBlock};
 pub use stored::read_chosen;

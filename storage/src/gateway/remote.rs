@@ -99,7 +99,7 @@ pub(super) struct BlockStatus {
     pub(super) suspect: AtomicBool,
     /// Set once the header has been downloaded again.
     pub(super) renewed: AtomicBool,
-    /// Set once a query has met a series with unsorted labels.
+    /// Set once a query has met series that are out of order.
     pub(super) unsorted: AtomicBool,
     /// Set once corruption has been logged.
     logged: AtomicBool,

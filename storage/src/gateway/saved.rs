@@ -10,10 +10,19 @@ use crate::{
     },
     file::if_exists,
 };
-use std::{collections::BTreeMap, io, sync::Arc};
+use model::env::Fs;
+use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 use ulid::Ulid;
 
 const DIR: &str = "index";
+
+/// Returns the newest block that the gateway with this cache directory has known.
+pub fn newest_known_block(fs: &dyn Fs, cache_dir: &Path) -> Option<Ulid> {
+    let dir = cache_dir.join(DIR);
+    let read = |name: &str| Manifest::from_bytes(&decompress(&fs.read(&dir.join(name)).ok()?).ok()?).ok();
+    let shards = fs.list(&dir).ok()?.into_iter().filter_map(|file| read(&file.name));
+    shards.flat_map(|shard| shard.blocks).map(|block| block.meta.ulid).max()
+}
 
 impl Shared {
     /// Loads the saved block metadata, as far as it is readable, and returns the saved root.

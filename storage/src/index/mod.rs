@@ -25,7 +25,7 @@ pub(crate) use reader::SeriesReader;
 pub use reader::{Index, SeriesBytes};
 pub(crate) use scan::overlapping;
 pub use scan::{FoundSeries, Scan};
-pub(crate) use series::has_unsorted_labels;
+pub(crate) use series::are_in_order;
 pub use series::{ChunkRef, RawSeries, is_entry_intact};
 pub use writer::{IndexStats, IndexWriteError, IndexWriter};
 

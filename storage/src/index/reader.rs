@@ -115,7 +115,7 @@ impl Index {
     }
 
     /// Returns the number of `symbol`, if it exists.
-    pub(super) fn symbol_number(&self, symbol: &str) -> Option<u32> {
+    pub(crate) fn symbol_number(&self, symbol: &str) -> Option<u32> {
         self.symbols.find(&self.bytes, symbol)
     }
 

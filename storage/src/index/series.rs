@@ -72,11 +72,23 @@ fn sort_labels(labels: &mut Vec<(u32, u32)>) {
     labels.dedup_by_key(|(name, _)| *name);
 }
 
-/// Whether the entry at the start of `bytes` stores its labels unsorted, as old Prometheus and Thanos releases did.
-/// Readers sort them, so the series of such an index may be out of order. The checksum is not verified.
-pub(crate) fn has_unsorted_labels(bytes: &[u8]) -> bool {
-    let mut cursor = Cursor::new(bytes);
-    cursor.uvarint().and_then(|_| read_labels(&mut cursor, drop)) == Some(false)
+/// Whether the series of these `entries` are in label order once read. They may not be in blocks of old Prometheus and
+/// Thanos releases, since readers sort labels, and drop those whose value is the symbol `empty`. Checksums are not
+/// verified.
+pub(crate) fn are_in_order<'a>(entries: impl Iterator<Item = &'a [u8]>, empty: Option<u32>) -> bool {
+    let (mut previous, mut pairs) = (Vec::new(), Vec::new());
+    for entry in entries {
+        let mut cursor = Cursor::new(entry);
+        pairs.clear();
+        let Some(is_sorted) = (cursor.uvarint()).and_then(|_| read_labels(&mut cursor, |pair| pairs.push(pair))) else {
+            continue;
+        };
+        if !is_sorted || pairs < previous || pairs.iter().any(|(_, value)| Some(*value) == empty) {
+            return false;
+        }
+        std::mem::swap(&mut previous, &mut pairs);
+    }
+    true
 }
 
 /// Appends a symbol number as LEB128. Up to three bytes are written without a branch on their number, which varies.

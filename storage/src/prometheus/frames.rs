@@ -97,23 +97,25 @@ fn fragment(rest: &[u8]) -> Fragment<'_> {
     if kind == 0 {
         return Fragment::End;
     }
-    let Some(header) = rest.first_chunk::<HEADER_BYTES>() else {
-        return Fragment::Invalid { is_last: true };
-    };
-    let len = usize::from(u16::from_be_bytes([header[1], header[2]]));
-    let crc = u32::from_be_bytes([header[3], header[4], header[5], header[6]]);
-    let Some(data) = rest.get(HEADER_BYTES..HEADER_BYTES + len) else {
-        return Fragment::Invalid { is_last: true };
-    };
-    if crc32c::crc32c(data) != crc || kind & 7 > 4 {
-        let is_last = rest[HEADER_BYTES + len..].iter().all(|byte| *byte == 0);
+    let Some((data, len)) = verified(rest) else {
+        // The length may be the damaged part.
+        let is_next = |start: usize| verified(&rest[start..]).is_some_and(|(data, _)| !data.is_empty());
+        let header = rest.first_chunk::<HEADER_BYTES>();
+        let end = header.map(|header| HEADER_BYTES + usize::from(u16::from_be_bytes([header[1], header[2]])));
+        let behind = end.and_then(|end| rest.get(end..)).unwrap_or_default();
+        let is_last = behind.iter().all(|byte| *byte == 0) && !(1..rest.len()).any(is_next);
         return Fragment::Invalid { is_last };
-    }
-    Fragment::Data {
-        kind,
-        data,
-        len: HEADER_BYTES + len,
-    }
+    };
+    Fragment::Data { kind, data, len }
+}
+
+/// Returns the data and the whole length of the fragment at the start of `rest`, if it is intact.
+fn verified(rest: &[u8]) -> Option<(&[u8], usize)> {
+    let header = rest.first_chunk::<HEADER_BYTES>().filter(|header| header[0] & 7 <= 4)?;
+    let len = HEADER_BYTES + usize::from(u16::from_be_bytes([header[1], header[2]]));
+    let crc = u32::from_be_bytes([header[3], header[4], header[5], header[6]]);
+    let data = rest.get(HEADER_BYTES..len)?;
+    (crc32c::crc32c(data) == crc).then_some((data, len))
 }
 
 /// Appends a fragment to the current record. Returns `false` if it is out of sequence or makes the record too large.

@@ -26,6 +26,7 @@ use std::{
 };
 use storage::{
     block::{Block, extras::MetadataSet},
+    chunk::aggregate,
     disk::Disk,
 };
 
@@ -108,7 +109,15 @@ fn decode(block: &Block) -> Result<Vec<u8>> {
     block.find_metadata(None, &mut metadata)?;
     block.each_series::<anyhow::Error>(false, |series| {
         let mut samples = model::sample::SampleBuffer::default();
-        series.samples.read(TimeRange::ALL, &mut samples)?;
+        for chunk in series.samples.chunks()? {
+            let (encoding, data) = match chunk.encoding {
+                aggregate::ENCODING_AGGREGATE => {
+                    aggregate::find(&chunk.data, aggregate::Aggregate::Max)?.context("no maximum")?
+                }
+                encoding => (encoding, &chunk.data[..]),
+            };
+            storage::chunk::decode(encoding, data, TimeRange::ALL, &mut samples)?;
+        }
         values.extend(samples.values.iter().flat_map(|value| value.to_le_bytes()));
         Ok(())
     })?;
@@ -124,8 +133,8 @@ fn traces(dir: &Path) -> Result<Vec<PathBuf>> {
     let has_trace =
         |bytes: Vec<u8>| (needles.iter()).any(|needle| bytes.windows(needle.len()).any(|part| part == *needle));
     let mut found = Vec::new();
-    if let Ok(block) = Block::open(&Disk, dir) {
-        found.extend(has_trace(decode(&block)?).then(|| dir.to_owned()));
+    if dir.join("meta.json").exists() {
+        found.extend(has_trace(decode(&Block::open(&Disk, dir)?)?).then(|| dir.to_owned()));
     }
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let path = entry?.path();

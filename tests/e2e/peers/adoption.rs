@@ -116,7 +116,14 @@ fn blocks_with_equal_sources_get_checksums_and_all_survive_compaction() -> Resul
         let site = Site::new()?;
         for (number, id) in [(1, "a"), (2, "b"), (3, "c")] {
             site.add_block(number, AT, &[&[("id", id)]])?;
-            let printed = site.run(tool, &[])?;
+            let printed = site.run(
+                tool,
+                if matches!(tool, Tool::Import) {
+                    &["--no-labels"]
+                } else {
+                    &[]
+                },
+            )?;
             let is_named = printed.contains(&format!(
                 "no server has used the bucket {}",
                 site.bucket.0.path().display()
@@ -164,7 +171,7 @@ fn external_label_replica_of_prometheus_is_shown_but_that_of_the_settings_file_i
     site.run(Tool::Import, &["--label=replica=a"])?;
     fs::remove_dir_all(site.source().join(Ulid::from_parts(1, 1).to_string()))?;
     site.add_block(2, AT, &[&[("id", "b")]])?;
-    site.run(Tool::Import, &[&format!("--config.file={settings}")])?;
+    site.run(Tool::Import, &[&format!("--config.file={settings}"), "--no-labels"])?;
     site.assert_series(&["a", "b"])
 }
 

@@ -322,7 +322,7 @@ async fn nothing_is_computed_from_missing_output() {
         (-240, ["3 3 3 3 3 3", "1 1 1 1 1 1", "4 4 4 4 4 4"]),
     ] {
         let (is_done, text) = site.fill(start, 0, &rules);
-        assert!(is_done && text.contains("earlier --start"), "{text}");
+        assert!(!is_done && text.contains("earlier --start"), "{text}");
         for ((name, _), expected) in rules[2..].iter().zip(expected) {
             assert_eq!(site.values(name).await, expected, "{name}");
         }

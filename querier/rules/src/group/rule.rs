@@ -246,6 +246,18 @@ impl Rule {
         (self.memory).settle(alerts + series + self.restoration.as_ref().map_or(0, Restoration::bytes));
     }
 
+    /// Forgets the output that a purge has erased. Its stale markers and lingering alerts would store the labels again.
+    fn forget_purged(&mut self, inputs: &Inputs, at: Timestamp) {
+        let written = inputs.data_time(at) - inputs.interval_ms();
+        for selector in inputs.context.sink.purges(&inputs.tenant, written) {
+            let is_purged = |labels: &Labels| {
+                (selector.iter()).all(|matcher| matcher.matches(labels.get(&matcher.name).unwrap_or_default()))
+            };
+            self.previous.retain(|labels| !is_purged(labels));
+            self.alerts.lock().release(is_purged);
+        }
+    }
+
     async fn evaluate_and_write(
         &mut self,
         inputs: &Inputs,
@@ -253,7 +265,9 @@ impl Rule {
         timeouts: &mut u32,
     ) -> Result<Option<Written>, Failure> {
         let rule = self.spec.clone();
-        let (samples, warning) = inputs.query_rule(&rule, at).await?;
+        let queried = inputs.query_rule(&rule, at).await;
+        self.forget_purged(inputs, at);
+        let (samples, warning) = queried?;
         if let Some(warning) = warning.as_ref().filter(|_| warning != self.warning) {
             let (tenant, file, group, rule) = (&inputs.tenant, &inputs.spec.file, &inputs.spec.name, &rule.name);
             tracing::warn!(%tenant, ?file, ?group, ?rule, ?warning, "rule result may be wrong");

@@ -82,7 +82,9 @@ fn sample(minute: i64) -> (i64, f64) {
 fn expected(series: &[Stored]) -> Data {
     let mut minutes = std::collections::BTreeMap::<String, BTreeSet<i64>>::new();
     for (labels, chunks) in series {
-        let name = Labels::new(labels.clone()).unwrap().to_string();
+        let name = Labels::new(labels.iter().filter(|(_, value)| !value.is_empty()).cloned())
+            .unwrap()
+            .to_string();
         minutes
             .entry(name)
             .or_default()
@@ -101,7 +103,10 @@ fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 fn any_series() -> impl Strategy<Value = Stored> {
-    let labels = prop::collection::btree_map("[abc]", "[xy]", 1..4).prop_map(Vec::from_iter);
+    let labels = prop::collection::btree_map("[abc]", "[xy]?", 0..4).prop_map(|mut labels| {
+        labels.insert("d".to_owned(), "x".to_owned());
+        Vec::from_iter(labels)
+    });
     let chunk = (0..8i64, 1..5i64).prop_map(|(start, length)| start * 10..(start + length) * 10);
     (labels.prop_shuffle(), prop::collection::vec(chunk, 1..5))
 }
@@ -132,8 +137,8 @@ fn repair_keeps_chunks_outside_the_time_range_of_their_block() {
     assert_eq!(world.query("t"), expected(&series));
 }
 
-#[test]
-fn unsorted_labels_that_show_late_fail_one_query_instead_of_misordering_it() {
+#[tokio::test]
+async fn unsorted_labels_that_show_late_fail_one_query_instead_of_misordering_it() {
     let world = World::new();
     let tidy = |number: u32| (pairs(&[("b", &format!("{number:05}"))]), vec![0..1, 1..2]);
     let mut series = Vec::from_iter((0..70_000).map(tidy));
@@ -141,17 +146,17 @@ fn unsorted_labels_that_show_late_fail_one_query_instead_of_misordering_it() {
     upload(&world, &series);
     let (env, settings) = (world.env(&MemoryFs::new()), GatewaySettings::new("/cache"));
     let gateway = Gateway::new(env, world.bucket.clone(), settings, &mut Default::default());
-    while block_on(gateway.sync()).unwrap().from_manifest {}
+    while gateway.sync().await.unwrap().from_manifest {}
     let select = gateway.tenant(&world.settings.default_tenant);
-    let read = || {
-        let mut set = block_on(select.select(SelectRequest::new(Vec::new(), TimeRange::ALL)))?;
+    let read = async || {
+        let mut set = select.select(SelectRequest::new(Vec::new(), TimeRange::ALL)).await?;
         let mut found = Vec::new();
-        while let Some(batch) = block_on(set.next()) {
+        while let Some(batch) = set.next().await {
             found.extend(batch?.into_iter().map(|series| series.labels));
         }
         Ok::<_, model::select::SelectError>(found)
     };
-    assert!(read().unwrap_err().to_string().contains("unsorted labels"));
-    let found = read().unwrap();
+    assert!(read().await.unwrap_err().to_string().contains("unsorted series"));
+    let found = read().await.unwrap();
     assert!(found.len() == series.len() && found.is_sorted());
 }
