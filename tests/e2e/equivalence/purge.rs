@@ -269,6 +269,32 @@ fn an_applied_purge_leaves_no_trace_in_any_file_of_a_ring_or_its_bucket() -> Res
 }
 
 #[test]
+fn rules_do_not_write_purged_labels_again() -> Result<()> {
+    let deployment = Deployment::new()?;
+    let file = deployment.dir("rules")?.join("rules.yml");
+    let rules = "[{record: per_user, expr: 'sum by (customer, user) (logins)'}, \
+                 {alert: Active, expr: logins, keep_firing_for: 1h}]";
+    fs::write(&file, format!("groups: [{{name: g, interval: 3s, rules: {rules}}}]"))?;
+    let launch = deployment.process("", 0)?.with("--rule-query-offset=0s");
+    let node = launch.with(&format!("--rule-file={}", file.display())).start()?;
+    write_all(std::slice::from_ref(&node), now_ms() - 1000)?;
+    // Waits for an evaluation that begins after the call. It has then just ended, so the next is far off.
+    let evaluated = || {
+        let query = form(&[("query", &format!("timestamp(ALERTS) > {}", now_ms() as f64 / 1000.0))]);
+        eventually(|| {
+            ensure!(get(&node, &format!("query?{query}"))?["result"][0].is_object());
+            Ok(())
+        })
+    };
+    evaluated()?;
+    admin(&node, "delete_series", &[("match[]", SELECTOR), ("purge", "true")], 204)?;
+    evaluated()?;
+    evaluated()?;
+    assert_eq!(get(&node, "label/user/values")?, serde_json::json!(["bob"]));
+    Ok(())
+}
+
+#[test]
 fn a_purge_is_pending_while_a_member_an_upload_or_a_quarantined_block_may_have_the_data() -> Result<()> {
     let deployment = Deployment::new()?;
     let mut ring = deployment.ring(|_| Vec::new())?;

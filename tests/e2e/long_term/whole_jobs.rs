@@ -105,7 +105,9 @@ fn an_import_without_labels_is_refused_only_beside_other_samples_of_its_tenant_a
 fn an_import_without_labels_is_refused_beside_samples_that_are_not_uploaded_yet() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, source] = sites(dir.path());
-    let [node, origin] = [&site, &source].map(|site| site.launch().unwrap().start().unwrap());
+    let mut member = site.launch()?;
+    member.arguments.insert(0, "receive".to_owned());
+    let (node, origin) = (member.start()?, source.launch()?.start()?);
     for node in [&node, &origin] {
         write(node, "main", "m", &[(now_ms() - 60_000, 1.0)])?;
     }
