@@ -200,12 +200,14 @@ fn an_applied_purge_leaves_no_trace_in_any_file_of_a_ring_or_its_bucket() -> Res
     ensure!(client(&ring[2], "main").send("DELETE", &path, "", &[])?.status == 202);
 
     // Queries fill the caches and the usage records, and some of the series are already deleted.
-    let reader = deployment.process("", 3)?.start()?;
+    let reader = deployment.process("store", 3)?.start()?;
+    let endpoint = format!("--endpoint={}", reader.launch().grpc_address());
+    let querier = deployment.process("query", 4)?.with(&endpoint).start()?;
     let query = form(&[(
         "query",
         "count(count_over_time({customer=~\".+\",job=\"\",__name__=\"logins\"}[40d]))",
     )]);
-    for server in ring.iter().chain([&reader]) {
+    for server in ring.iter().chain([&querier]) {
         get(server, &format!("query?{query}"))?;
         get(server, "metadata")?;
     }
