@@ -366,8 +366,13 @@ impl Restore {
         match report.present {
             0 => bail!("nothing to restore: the backup has nothing that was selected; --list shows the backups"),
             _ => bail!(
-                "nothing to restore: the bucket has everything that was selected, or blocks that replaced it. \
-                 --undo-deletion undoes a deletion, and --list shows older backups"
+                "nothing to restore{}: the bucket has everything that was selected, or blocks that replaced it. \
+                 --undo-deletion undoes a deletion, and --list shows older backups",
+                if report.pushed > 0 {
+                    " but the Pushgateway groups that the ring lacks"
+                } else {
+                    ""
+                }
             ),
         }
     }

@@ -181,7 +181,10 @@ impl Deletions {
             u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64()),
         );
         let written_until = self.ingester.newest_of(tenant).map_or(now, |newest| newest.max(now));
-        let members = self.membership.deletion_names(&self.others());
+        let mut members = self.membership.deletion_names(&self.others());
+        if purge.is_some() {
+            members.extend(self.membership.remembered_names());
+        }
         let request = DeletionRequest::new(id, tenant, selectors, range).with_members(members, written_until);
         let delay = i64::try_from(self.settings.delay.as_millis()).unwrap_or(i64::MAX);
         match (purge, delay) {

@@ -31,6 +31,13 @@ impl Membership {
         others.iter().map(name).chain(own).collect()
     }
 
+    /// Returns the names of all members that the ring remembers. Those that have left may return with their disks.
+    pub(crate) fn remembered_names(&self) -> Vec<String> {
+        let document = self.document();
+        let members = document.iter().flat_map(|document| &document.members);
+        members.map(|member| format!("{MEMBER}{}", member.id)).collect()
+    }
+
     /// Returns the names by which a deletion request may address this node.
     pub(crate) fn own_deletion_names(&self) -> Vec<String> {
         match self.id() {
