@@ -179,8 +179,9 @@ impl Pushgateway {
     }
 
     /// Makes this node drop the series of `purge` from the groups that it receives, and from those that it holds before
-    /// it next writes them.
+    /// it next writes them. The receiver drops its examples of refused series too.
     pub fn note_purge(&self, purge: Purge) {
+        self.receiver.senders.erase_examples(purge.tenant.as_str(), purge.at);
         self.store.note_purge(purge);
     }
 

@@ -90,6 +90,13 @@ impl Senders {
         self.admitted.lock().for_each(now, visit)
     }
 
+    /// Drops the examples of the tenant's rejections up to `until`, because they may quote purged series.
+    pub(crate) fn erase_examples(&self, tenant: &str, until: Timestamp) {
+        for table in [&self.admitted, &self.refused] {
+            table.lock().erase_examples(tenant, until);
+        }
+    }
+
     /// Returns the senders of `tenant`, or else all senders, including those that are refused before the receiver. A
     /// sender may occur twice. Also returns whether some recent senders are not tracked for lack of room.
     pub fn list(&self, tenant: Option<&str>, now: Timestamp) -> (Vec<Sender>, bool) {

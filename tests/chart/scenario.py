@@ -416,6 +416,8 @@ def fail():
 
 
 def main():
+    if os.getpid() != 1:
+        sys.exit('Start this through `run`: it changes the mounts and the network of its namespaces.')
     os.umask(0o022)
     run('mount', '-t', 'tmpfs', 'tmpfs', os.environ['HOME'])
     os.chdir(os.environ['HOME'])

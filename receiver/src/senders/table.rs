@@ -312,4 +312,20 @@ impl Table {
         }
         self.overflowed_at.is_some_and(|at| now - at < IDLE_MS)
     }
+
+    /// Drops the texts of the tenant's rejections up to `until`.
+    pub(super) fn erase_examples(&mut self, tenant: &str, until: Timestamp) {
+        let mut freed = 0;
+        let own = self
+            .by_hash
+            .values_mut()
+            .filter(|tracked| tracked.sender.tenant == tenant);
+        for rejection in own.flat_map(|tracked| &mut tracked.sender.rejections) {
+            if rejection.last_at <= until {
+                freed += rejection.text_bytes();
+                (rejection.example, rejection.explosion) = (String::new(), None);
+            }
+        }
+        self.recharge(freed, 0);
+    }
 }

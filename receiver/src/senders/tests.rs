@@ -50,6 +50,19 @@ fn sender_rate_covers_the_last_two_minutes_and_only_recent_rejection_reasons_are
 }
 
 #[test]
+fn a_purge_erases_the_earlier_examples_of_its_tenant() {
+    let senders = Senders::default();
+    for (tenant, agent, now, text) in [("a", 0, 1, "purged"), ("a", 1, 3, "later"), ("b", 0, 1, "other")] {
+        send(&senders, tenant, agent, now, Some((Failure::Notice("r"), text)));
+    }
+    senders.erase_examples("a", 2);
+    let rejections = list(&senders, 3).0.into_iter().flat_map(|sender| sender.rejections);
+    let mut examples = Vec::from_iter(rejections.map(|rejection| rejection.example));
+    examples.sort();
+    assert_eq!(examples, ["", "later", "other"]);
+}
+
+#[test]
 fn one_tenant_cannot_fill_the_sender_table_and_idle_senders_are_evicted() {
     let senders = Senders::default();
     (0..3000).for_each(|agent| send(&senders, "a", agent, 0, None));

@@ -124,15 +124,22 @@ fn an_import_without_labels_is_refused_beside_samples_that_are_not_uploaded_yet(
 
 #[test]
 fn damage_in_the_wal_of_thanos_is_a_loss_but_a_torn_write_is_not() -> Result<()> {
-    for (segment, is_loss) in [("00000002", true), ("00000005", true), ("00000005", false)] {
+    // Byte 1 is in the length of the first record.
+    for (segment, flipped) in [
+        ("00000002", Some(10)),
+        ("00000005", Some(10)),
+        ("00000005", Some(1)),
+        ("00000005", None),
+    ] {
+        let is_loss = flipped.is_some();
         let dir = tempfile::tempdir()?;
         let ([site], data) = (sites(dir.path()), dir.path().join("thanos"));
         copy_prometheus(&data)?;
         let path = data.join("wal").join(segment);
         let mut bytes = fs::read(&path)?;
-        match is_loss {
-            true => bytes[10] ^= 1,
-            false => bytes.truncate(bytes.len() - 3),
+        match flipped {
+            Some(at) => bytes[at] ^= 0x40,
+            None => bytes.truncate(bytes.len() - 3),
         }
         fs::write(path, bytes)?;
         let launch = site.launch()?.with(&format!("--import.thanos-dir={}", data.display()));

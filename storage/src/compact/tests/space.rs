@@ -164,11 +164,13 @@ fn retention_by_size_counts_no_block_that_goes_anyway() {
 
 #[test]
 fn retention_by_size_keeps_blocks_short_before_it_is_reached() {
-    for (times_the_size, blocks) in [(0, 1), (2, 7), (100, 1)] {
+    // A much older block does not make the others seem sparse.
+    for (times_the_size, days_before, blocks) in [(0, None, 1), (2, None, 7), (2, Some(200), 8), (100, None, 1)] {
         let mut world = World::new();
         world.settings.downsample = false;
-        world.clock.set(100 * super::world::DAY);
-        (0..14).for_each(|day| _ = world.upload_copy(day * 24, 0));
+        world.clock.set(380 * super::world::DAY);
+        let days = (0..14).chain(days_before.map(|days: i64| -days));
+        days.for_each(|day| _ = world.upload_copy((280 + day) * 24, 0));
         let listed = block_on(list_blocks(&*world.bucket)).unwrap();
         let all: u64 = listed.values().flat_map(|block| block.files.values()).sum();
         world.settings.retention.bytes_max = times_the_size * all;
