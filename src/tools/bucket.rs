@@ -158,9 +158,12 @@ impl Options {
 impl Mark {
     pub(super) async fn run(self, env: &Env) -> anyhow::Result<()> {
         let store = self.options.bucket.open(env)?;
+        // Require the blocks to exist, or a marker would apply to a block uploaded later.
         for id in &self.id {
-            // Require the block to exist, or the marker would apply to a block uploaded later.
-            read_meta(&*store, *id).await.with_context(|| format!("block {id}"))?;
+            let meta = read_meta(&*store, *id).await;
+            meta.with_context(|| format!("nothing was changed: block {id}"))?;
+        }
+        for id in &self.id {
             match self.remove {
                 true => self.remove_marker(&*store, *id).await?,
                 false => self.write(&*store, *id, env.clock.now() / 1000).await?,

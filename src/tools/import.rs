@@ -31,7 +31,7 @@ use ulid::Ulid;
 const WORK_DIR: &str = "import";
 
 /// How far back the samples reach that a running node has not uploaded yet.
-const HEAD_SPAN_MS: i64 = 3 * 3_600_000;
+pub(super) const HEAD_SPAN_MS: i64 = 3 * 3_600_000;
 
 /// Bring along the data of a Prometheus: its blocks and its write-ahead log. It must not run meanwhile; its folder is only read
 #[derive(Debug, Args)]
@@ -294,7 +294,7 @@ async fn find_overlap(
     });
     let (mut taken, now) = (Vec::from_iter(others.iter().map(|meta| meta.range())), env.clock.now());
     let visible = Labels::new(labels.iter().filter(|(name, _)| !is_hidden(name)))?;
-    if membership::member::has_writer(store, tenant, &visible, now).await? {
+    if membership::member::count_writers(store, tenant, &visible, now).await? > 0 {
         taken.push(TimeRange::new(now - HEAD_SPAN_MS, now));
     }
     let mut overlaps = (new.iter()).flat_map(|meta| taken.iter().map(|range| range.intersect(meta.range())));

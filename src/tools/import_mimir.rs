@@ -79,6 +79,10 @@ impl ImportMimir {
             let name = names.get(id.as_str()).copied().unwrap_or(id);
             let mut blocks = list_blocks(dir).await?;
             blocks.retain(|_, block| block.is_complete() && !block.is_marked_for_deletion());
+            if blocks.is_empty() && !names.is_empty() {
+                say(format_args!("{id}: the tenant has no complete block"));
+                failed += 1;
+            }
             let mut plans = Vec::new();
             for block in blocks.values_mut() {
                 plans.push(Box::pin(self.plan(&mut target, (dir, block), name)).await);

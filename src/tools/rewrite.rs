@@ -105,6 +105,17 @@ impl Rewrite {
                     continue;
                 }
             }
+            let local = self
+                .bucket
+                .embedding_dir()
+                .map(|dir| dir.join("blocks").join(id.to_string()));
+            if let Some(local) = local.filter(|local| !rewrite.dry_run && env.fs.list(local).is_ok()) {
+                eprintln!(
+                    "{id}: the node serves its own copy in {} until it deletes that; the API's delete_series reaches both",
+                    local.display()
+                );
+                code = ExitCode::FAILURE;
+            }
             for (coarse, follows) in editor.downsampled(*id, outcome == Outcome::Empty) {
                 match (follows, &outcome) {
                     (true, Outcome::Empty) => {

@@ -153,6 +153,7 @@ fn the_tls_flags_of_thanos_protect_every_path_to_the_data() -> Result<()> {
             .map(|(flag, file)| format!("--{prefix}-tls-{flag}={}", dir.path().join(file).display()))
     };
     let mut launch = receive(dir.path(), dir.path())?;
+    launch.arguments.retain(|flag| flag != "--http.data-api");
     launch.arguments.extend(
         [
             flags("remote-write.server", "client-ca"),

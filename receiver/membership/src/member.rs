@@ -20,7 +20,7 @@ mod readiness;
 mod lifecycle;
 pub mod http;
 
-pub use buckets::writers::has_writer;
+pub use buckets::writers::count_writers;
 
 pub(crate) use groups::readers::Promises;
 pub use peers::{identity::follower_verifier, releases::check_releases};

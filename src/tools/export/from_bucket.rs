@@ -4,10 +4,12 @@ use super::{
     progress,
     selection::{Progress, Selected, Selection, report_omitted},
 };
+use crate::tools::import::HEAD_SPAN_MS;
 use anyhow::{Context, bail, ensure};
 use model::{
     env::Env,
-    external::COPY_LABEL,
+    external::{COPY_LABEL, is_hidden},
+    label::Labels,
     select::{Resolution, Select, SelectError, SelectRequest, SelectTenants as _, SeriesSet},
     tenant::Tenant,
     time::Moment,
@@ -40,7 +42,7 @@ pub(super) async fn select(
         query_bytes_max: u64::MAX,
         ..GatewaySettings::new(cache_dir)
     };
-    let gateway = Gateway::new(env.clone(), bucket, settings, &mut Registry::default());
+    let gateway = Gateway::new(env.clone(), bucket.clone(), settings, &mut Registry::default());
     let gateway = gateway.with_ha_labels(vec![COPY_LABEL.to_owned()]);
     gateway.sync().await.context("list the bucket")?;
     // The first sync may have read only the manifest.
@@ -61,6 +63,26 @@ pub(super) async fn select(
             "{text}, or --omit=recent to go without them"
         );
         tracing::warn!("{text}");
+    }
+
+    let now = env.clock.now();
+    if let Some(until) = selection.required_until.filter(|until| *until > now - HEAD_SPAN_MS) {
+        let mut reaching = gateway.blocks_of(&tenant);
+        reaching.retain(|meta| meta.range().max >= until);
+        // A merged block may have the samples of any number of members.
+        if reaching.iter().all(|meta| meta.compaction.level == 1) {
+            let uploaders = BTreeSet::from_iter(reaching.iter().filter_map(|meta| Some(&meta.thanos.as_ref()?.labels)));
+            let visible = uploaders.first().into_iter().copied().flatten();
+            let visible = Labels::new(visible.filter(|(name, _)| !is_hidden(name)))?;
+            let writers = membership::member::count_writers(&*bucket, &tenant, &visible, now).await?;
+            ensure!(
+                uploaders.len() >= writers,
+                "only {} of {writers} ring members have uploaded their samples up to {}; use --server, POST to \
+                 /api/v1/admin/flush first, or add --omit=recent to go without them",
+                uploaders.len(),
+                Moment(until)
+            );
+        }
     }
 
     let (mut names, found) = (BTreeSet::new(), progress::counter("listing {human_pos} series"));

@@ -20,8 +20,20 @@ const DIR: &str = "index";
 pub fn newest_known_block(fs: &dyn Fs, cache_dir: &Path) -> Option<Ulid> {
     let dir = cache_dir.join(DIR);
     let read = |name: &str| Manifest::from_bytes(&decompress(&fs.read(&dir.join(name)).ok()?).ok()?).ok();
-    let shards = fs.list(&dir).ok()?.into_iter().filter_map(|file| read(&file.name));
-    shards.flat_map(|shard| shard.blocks).map(|block| block.meta.ulid).max()
+    let shards = fs
+        .list(&dir)
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(|file| read(&file.name));
+    let whole = fs
+        .read(&cache_dir.join(MANIFEST_FILE))
+        .ok()
+        .and_then(|bytes| Manifest::from_bytes(&bytes).ok());
+    shards
+        .chain(whole)
+        .flat_map(|shard| shard.blocks)
+        .map(|block| block.meta.ulid)
+        .max()
 }
 
 impl Shared {

@@ -538,10 +538,15 @@ fn first_start_with_a_bucket_is_refused_until_the_embedded_history_is_copied_or_
         post(&node, "main", "/config/v1/rules/n", "application/yaml", group)?;
         cut(&node)?;
         node.kill()?;
+        // A later local block, as a purge leaves, is no sign that the node has used another bucket.
+        std::fs::remove_dir_all(embedded.data.join("gateway"))?;
+        let later = embedded.data.join("blocks/7ZZZZZZZZZZZZZZZZZZZZZZZZZ");
+        std::fs::create_dir(&later)?;
 
         let configured = embedded.clone().with(&target.flag("objstore"));
         let refusal = format!("{:#}", configured.start().err().context("the node has started")?);
         ensure!(refusal.contains("tools bucket replicate"), "{refusal}");
+        std::fs::remove_dir(later)?;
         let node = if is_copied {
             let data = format!("--data.dir={}", embedded.data.display());
             let mut copy = Command::new(narthex_binary()?);

@@ -228,7 +228,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether the block merged from the overlapping blocks in `group` would be short enough. The limit depends on the
-    /// longest input, the retention period and `SPAN_MAX`.
+    /// longest input, the retention by time and by size, and `SPAN_MAX`.
     pub(super) fn has_mergeable_span(&self, group: &[&Candidate]) -> bool {
         let length = |block: &&Candidate| block.max_time.saturating_sub(block.min_time);
         let longest = group.iter().map(length).max().unwrap_or(0);
@@ -236,7 +236,7 @@ impl<'a> Planner<'a> {
         let allowed = self
             .half_retention(group[0].resolution)
             .max(longest.saturating_add(RANGES[2]));
-        job.max_time.saturating_sub(job.min_time) <= allowed.min(SPAN_MAX).max(longest)
+        job.max_time.saturating_sub(job.min_time) <= allowed.min(SPAN_MAX).min(self.policy.range_max).max(longest)
     }
 
     /// Whether all blocks of `group` were downsampled from the same finer blocks (or none of their finer blocks still

@@ -71,26 +71,28 @@ fn stream(tenant: &Tenant, labels: &Labels) -> u64 {
     xxh3_64(&name.expect("a stream holds only text"))
 }
 
-/// Returns whether a node with the visible external `labels` has had series of `tenant` in its head within the last day.
-pub async fn has_writer(
+/// Counts the ring members with the visible external `labels` that have had series of `tenant` in their heads within
+/// the last day.
+pub async fn count_writers(
     bucket: &dyn ObjectStore,
     tenant: &Tenant,
     labels: &Labels,
     now: Timestamp,
-) -> object_store::Result<bool> {
+) -> object_store::Result<usize> {
+    let mut disks = BTreeSet::new();
     for object in bucket.list(Some(&Path::from(DIR))).try_collect::<Vec<_>>().await? {
-        let is_recent = Name::parse(&object.location).is_some_and(|name| now.saturating_sub(name.written) < DELETE_MS);
-        if is_recent && object.size <= CLAIM_BYTES_MAX {
+        let recent = Name::parse(&object.location).filter(|name| now.saturating_sub(name.written) < DELETE_MS);
+        if let Some(name) = recent.filter(|_| object.size <= CLAIM_BYTES_MAX) {
             let claim: Claim = match bucket.get(&object.location).await {
                 Err(object_store::Error::NotFound { .. }) => continue,
                 found => serde_json::from_slice(&found?.bytes().await?).unwrap_or_default(),
             };
             if claim.streams.contains(&stream(tenant, labels)) {
-                return Ok(true);
+                disks.insert(name.disk);
             }
         }
     }
-    Ok(false)
+    Ok(disks.len())
 }
 
 /// Maps the address of each node of another ring to the tenants for which it writes the same streams as this node.
