@@ -260,7 +260,8 @@ fn rulers_and_compactors_with_a_thanos_command_line_keep_thanos_external_labels(
         (status("/api/v1/rules")?, status("/api/v1/query?query=one")?),
         (200, 404)
     );
-    assert!(send(&ruler.launch.url, None, "forged", 1.0, &[now_ms()]).is_err());
+    let written = Probe::new(&ruler.launch.url.join("/api/v1/write")).push_one("forged", now_ms(), 1.0)?;
+    assert_eq!(written.status, 404);
     cut(&ruler)?;
     expect(&queriers[0], &[], &everything, recorded)?;
     let (before, mut count) = stored_labels(dir.path())?;
