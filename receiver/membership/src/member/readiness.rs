@@ -152,6 +152,8 @@ impl Membership {
             Ok(node.replicator.reaches(process))
         });
         (self.handlers).serve(self, async |node, IsOutdated(revision)| {
+            // The caller's return may have restored this node's quorum only a moment ago.
+            node.check_writes();
             Ok(node.readiness.revision.get() != Some(&revision) && node.unready_reason().is_none())
         });
     }
