@@ -382,7 +382,7 @@ def restore_to_one_node(client):
     end = await_every_sample(client)
     back_up('narthex')
     flags = {'objstore': 'restored', 'objstore-backup': 'backup'}
-    run('./narthex', 'tools', 'restore',
+    run('./narthex', 'tools', 'restore', '--no-limits',
         *(f'--{flag}.config={{type: FILESYSTEM, config: {{directory: claims/buckets/{name}}}}}' for flag, name in flags.items()))
     run('chown', '-R', '65532:65532', 'claims/buckets/restored')
     deploy('restored', {**BASE, 'bucket': bucket('restored'), 'auth': RING['auth']})
