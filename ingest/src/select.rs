@@ -208,7 +208,8 @@ impl TenantSelect {
         self.check_range(range)?;
         let range = self.core.retained(&self.tenant, range);
         let mut items = FirstTexts::new(limit);
-        if self.head_overlaps(range) {
+        let is_known = self.core.head.index.read().symbol(&name).is_some();
+        if is_known && self.head_overlaps(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
             let head = &self.core.head;
             let mut selection = head.search_bounded(&self.tenant, &matchers).await?;

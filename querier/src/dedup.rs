@@ -13,17 +13,19 @@ pub(crate) use strict::incomplete;
 use crate::{
     groups::{Group, Groups},
     merge::exemplar,
+    replica_labels::{self, ReplicaLabels},
     settings::Dedup,
 };
 use futures::future::BoxFuture;
 use gap_fill::join_replicas;
 use model::{
     error::Warning,
+    label::Labels,
     matcher::Matcher,
     metadata::Metadata,
     select::{
         Chunk, Deduplication, ExemplarSeries, Hints, JoinReplicas, LabelList, LabelQuery, Layer, Listed, PushDown,
-        Regroup, Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer,
+        Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer,
     },
     time::TimeRange,
 };
@@ -48,6 +50,10 @@ impl ReadOptions {
             replica_labels: Arc::default(),
             dedup,
         }
+    }
+
+    pub(crate) fn replicas(&self) -> ReplicaLabels {
+        ReplicaLabels::new(self.replica_labels.clone(), self.dedup)
     }
 
     /// Wraps `inner` so that reads use these options.
@@ -135,13 +141,18 @@ impl Read {
             sorted: true,
             ..self.replicas_of(&request)
         };
-        let join = self.join(&request);
+        let names = replica_labels::in_use(&*self.inner, &replicas, &self.replica_labels).await;
+        if names.is_empty() {
+            let set = self.of_any_replica(self.inner.select(request.clone())).await?;
+            return Ok(self.projected(set, &request));
+        }
+        let (join, labels) = (self.join(&request), ReplicaLabels::new(names.clone(), self.dedup));
         if !request.sorted && request.limit == 0 {
-            let groups = Groups::open(self.inner.clone(), replicas, &self.replica_labels);
-            return Ok(Box::new(Joined(self.of_any_replica(groups).await?, join)));
+            let groups = Groups::open(self.inner.clone(), replicas, &names);
+            return Ok(Box::new(Joined(self.of_any_replica(groups).await?, labels, join)));
         }
         let set = self.of_any_replica(self.inner.select(replicas)).await?;
-        let change = Regroup::without(&self.replica_labels, request.sorted);
+        let change = labels.regroup(request.sorted);
         Ok(change.joining(move |parts| join(parts)).apply(set, &request))
     }
 
@@ -213,7 +224,8 @@ impl Layer for Read {
     ) -> SelectResult<Listed<ExemplarSeries>> {
         let mut found = self.checked(self.of_any_replica(self.inner.exemplars(selectors, range)).await?)?;
         if !self.replica_labels.is_empty() {
-            found.items = exemplar::join_replicas(found.items, &self.replica_labels);
+            let labels = ReplicaLabels::new(self.replica_labels.clone(), self.dedup);
+            found.items = exemplar::join_replicas(found.items, &labels);
         }
         Ok(found)
     }
@@ -224,17 +236,29 @@ impl Layer for Read {
 }
 
 /// One series for each group of HA replicas.
-struct Joined(Groups, JoinReplicas);
+struct Joined(Groups, ReplicaLabels, JoinReplicas);
 
 impl SeriesSet for Joined {
     fn next(&mut self) -> BoxFuture<'_, Option<SelectResult<Vec<Series>>>> {
         Box::pin(async {
             let groups = self.0.next().await;
-            let join = |Group { key, members }| Series {
-                labels: key,
-                samples: (self.1)(members.into_iter().map(|member| member.samples).collect()),
+            let join = |key: &Labels, members: Vec<Series>| Series {
+                labels: match self.1.shard(&members[0].labels) {
+                    Some(_) => self.1.merged(&members[0].labels),
+                    None => key.clone(),
+                },
+                samples: (self.2)(members.into_iter().map(|member| member.samples).collect()),
             };
-            let batch = groups.map(|groups| Vec::from_iter(groups.into_iter().map(join)));
+            let batch = groups.map(|groups| {
+                let mut batch = Vec::with_capacity(groups.len());
+                for Group { key, mut members } in groups {
+                    while let Some(shard) = self.1.take_shard(&mut members) {
+                        batch.push(join(&key, shard));
+                    }
+                    batch.push(join(&key, members));
+                }
+                batch
+            });
             Some(batch).filter(|batch| !batch.as_ref().is_ok_and(Vec::is_empty))
         })
     }

@@ -30,6 +30,8 @@ use crate::{
     downsampled::NEVER_DOWNSAMPLED_MS,
     merge::{OnFailure as _, stragglers::await_responses},
     metrics::SourceMetrics,
+    replica_labels::{self, ReplicaLabels},
+    settings::Dedup,
 };
 use assignment::{Peer, Topology};
 use failures::{Failures, Selection};
@@ -40,8 +42,9 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        DistributedSource, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, Pending, PushDown, ReadySet,
-        Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet, map_batches,
+        DistributedSource, ExemplarSeries, IdentifiedSet, JoinReplicas, LabelList, LabelQuery, Listed, Pending,
+        PushDown, ReadySet, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet,
+        map_batches,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -534,7 +537,19 @@ impl TenantFanout {
         };
         Ok(Some(match replicas {
             Some(how) => {
-                (Regroup::without(&how.labels, false).joining(move |parts| (how.join)(parts))).apply(set, request)
+                let names = replica_labels::in_use(self, request, &how.labels).await;
+                let alone = |join: &JoinReplicas, Series { labels, samples }| Series {
+                    labels,
+                    samples: join(vec![samples]),
+                };
+                if names.is_empty() {
+                    map_batches(set, move |batch| {
+                        Ok(batch.into_iter().map(|series| alone(&how.join, series)).collect())
+                    })
+                } else {
+                    let labels = ReplicaLabels::new(names, Dedup::named(how.algorithm).unwrap_or_default());
+                    (labels.regroup(false).joining(move |parts| (how.join)(parts))).apply(set, request)
+                }
             }
             None => set,
         }))

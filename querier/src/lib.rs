@@ -10,6 +10,7 @@ pub mod status;
 mod guards;
 pub mod merge;
 mod groups;
+mod replica_labels;
 mod downsampled;
 pub mod raw_only;
 pub mod dedup;

@@ -590,3 +590,12 @@ impl Span {
         TimeRange::new(self.min_time, self.min_time.wrapping_add(self.length))
     }
 }
+
+/// Appended to the first [`Page`] by a process that keeps the shards of the Prometheus Operator apart when it merges HA
+/// replicas. Release 0.5 does not.
+#[derive(Message)]
+pub struct OperatorShards {
+    /// Whether the process keeps them apart.
+    #[prost(bool, tag = "1040")]
+    pub are_kept: bool,
+}

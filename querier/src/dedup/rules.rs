@@ -1,5 +1,6 @@
 //! Merges the rule groups that several processes report.
 
+use crate::replica_labels::ReplicaLabels;
 use model::{
     label::Labels,
     rules::{GroupStatus, RuleStatus},
@@ -8,8 +9,8 @@ use std::{cmp::Reverse, collections::HashMap};
 
 /// Joins groups of the same file and name. Rules that differ only in `replica_labels` become one, which shows the most
 /// recent evaluation and the alerts of all replicas, as Alertmanager receives them.
-pub(crate) fn merge_groups(mut groups: Vec<GroupStatus>, replica_labels: &[String]) -> Vec<GroupStatus> {
-    let strip = |labels: &mut Labels| *labels = labels.without(|name| replica_labels.iter().any(|label| label == name));
+pub(crate) fn merge_groups(mut groups: Vec<GroupStatus>, replica_labels: &ReplicaLabels) -> Vec<GroupStatus> {
+    let strip = |labels: &mut Labels| *labels = replica_labels.merged(labels);
     for rule in groups.iter_mut().flat_map(|group| &mut group.rules) {
         strip(&mut rule.labels);
         let alerts = rule.alerting.iter_mut().flat_map(|alerting| &mut alerting.alerts);
@@ -84,7 +85,8 @@ mod tests {
         ];
         let mut expected = group("eu", "", 3, &[("api", Firing), ("db", Pending)]);
         expected.rules.extend(group("us", "", 1, &[]).rules);
-        assert_eq!(merge_groups(groups.clone(), &["replica".to_owned()]), [expected]);
-        assert_eq!(merge_groups(groups, &[])[0].rules.len(), 3);
+        let by = |names: &[String]| ReplicaLabels::new(names.into(), crate::Dedup::default());
+        assert_eq!(merge_groups(groups.clone(), &by(&["replica".to_owned()])), [expected]);
+        assert_eq!(merge_groups(groups, &by(&[]))[0].rules.len(), 3);
     }
 }

@@ -7,7 +7,10 @@
 use model::{
     external::is_hidden,
     label::Labels,
-    select::{BucketStatus, BucketView},
+    select::{
+        BucketStatus, BucketView,
+        replicas::{OPERATOR_LABEL, kept_value},
+    },
     time::{TimeRange, Timestamp},
 };
 use std::collections::BTreeSet;
@@ -354,10 +357,9 @@ impl Read<'_> {
     }
 }
 
-/// Returns the shard in a replica label such as `prometheus-k8s-shard-1-0`. The shards of the Prometheus Operator
-/// scrape different targets, but differ only in that label.
-fn operator_shard(replica: Option<&str>) -> Option<u32> {
-    replica?.rsplit_once("-shard-")?.1.split_once('-')?.0.parse().ok()
+/// Returns the shard of the Prometheus Operator that the value of a replica label names, even if the label was renamed.
+fn operator_shard(replica: Option<&str>) -> Option<&str> {
+    kept_value(OPERATOR_LABEL, replica?)
 }
 
 #[cfg(test)]

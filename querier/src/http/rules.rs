@@ -42,7 +42,7 @@ async fn groups_of(querier: &Querier, request: &ApiRequest, tenants: &TenantSet)
             all.warnings.extend(remote.warnings);
         }
     }
-    all.items = merge_groups(all.items, &read_options.replica_labels);
+    all.items = merge_groups(all.items, &read_options.replicas());
     allowed(all, &read_options)
 }
 

@@ -37,9 +37,8 @@ async fn fetch_of(
         list.items.extend(own.items);
         list.warnings.extend(own.warnings);
     }
-    let strip = |labels: &mut Labels| {
-        *labels = labels.without(|name| read_options.replica_labels.iter().any(|label| label == name))
-    };
+    let replicas = read_options.replicas();
+    let strip = |labels: &mut Labels| *labels = replicas.merged(labels);
     for target in &mut list.items {
         strip(&mut target.discovered_labels);
         target.scrape.iter_mut().for_each(|scrape| strip(&mut scrape.labels));

@@ -1,5 +1,6 @@
 //! Merges the exemplars of several sources or replicas.
 
+use crate::replica_labels::ReplicaLabels;
 use model::{label::Labels, sample::Exemplar, select::ExemplarSeries};
 use std::collections::BTreeMap;
 
@@ -18,10 +19,12 @@ pub(crate) fn merge_exemplars(all_series: Vec<ExemplarSeries>) -> Vec<ExemplarSe
 }
 
 /// Removes `replica_labels` from the series and then merges them like [`merge_exemplars`].
-pub(crate) fn join_replicas(mut all_series: Vec<ExemplarSeries>, replica_labels: &[String]) -> Vec<ExemplarSeries> {
-    let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
+pub(crate) fn join_replicas(
+    mut all_series: Vec<ExemplarSeries>,
+    replica_labels: &ReplicaLabels,
+) -> Vec<ExemplarSeries> {
     for series in &mut all_series {
-        series.labels = series.labels.without(is_replica);
+        series.labels = replica_labels.merged(&series.labels);
     }
     merge_exemplars(all_series)
 }

@@ -631,3 +631,35 @@ fn promql_test_scripts_pass_with_push_down() {
     assert!(failures.is_empty(), "{passed} passed, but:\n{}", failures.join("\n"));
     assert!(passed >= 260 && ring.cluster.count("aggregated") > 500, "{passed}");
 }
+
+#[tokio::test]
+async fn replicas_of_one_operator_shard_are_merged_in_every_plan_and_shards_are_not() {
+    let pods = [("", 1.0), ("shard-1-", 10.0), ("shard-2-", 100.0)];
+    let mut data = Data::new();
+    for (id, (shard, value), ordinal) in (0..240).map(|number| (number / 6, pods[number % 3], number % 2)) {
+        let (id, pod) = (id.to_string(), format!("prometheus-k8s-{shard}{ordinal}"));
+        let labels = [("__name__", "m"), ("id", &*id), ("prometheus_replica", &*pod)];
+        data.push(series(&labels, (0..11).map(|step| (step, value))));
+    }
+    let cluster = Cluster::start((0..3).map(|_| Node::member(data.clone())).collect()).await;
+    let reading = |dedup| ReadOptions {
+        replica_labels: ["prometheus_replica".to_owned()].into(),
+        dedup,
+        ..plain()
+    };
+    let kept = r#"sum(sum by (prometheus_replica) (m) and label_replace(vector(1), "prometheus_replica", "prometheus-k8s-shard-1", "", ""))"#;
+    for (text, dedup, expected) in [
+        ("sum(m)", Dedup::default(), 4440.0),
+        (kept, Dedup::default(), 400.0),
+        ("count(m)", Dedup::Penalty, 40.0),
+    ] {
+        assert_eq!(
+            last_value(&check(&cluster, text, &reading(dedup)).await),
+            expected,
+            "{text}"
+        );
+    }
+    check(&cluster, "m", &reading(Dedup::default())).await;
+    assert!(cluster.count("aggregated") >= 240);
+    assert_eq!(cluster.count("fallbacks"), 0);
+}

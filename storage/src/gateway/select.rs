@@ -163,7 +163,7 @@ impl TenantBlocks {
         range: TimeRange,
         limit: usize,
     ) -> Result<LabelList, SelectError> {
-        let choose = |state: &State| state.chosen(&self.tenant, range, any_resolution());
+        let choose = |state: &State| state.chosen(&self.tenant, range, self.resolution.with_fallback(i64::MAX));
         let (mut blocks, warnings) = self.open_current(matchers, range, Choice::Own, choose).await?;
         blocks.retain(|(block, ..)| block.meta().range().overlaps(range));
         let (mut found, mut pace) = (FirstTexts::new(limit), Pace::bounded());

@@ -84,6 +84,9 @@ impl Index {
         deleted: &[u32],
         pace: &mut Pace,
     ) -> Result<Vec<&str>, IndexError> {
+        if self.table.values_from(&self.bytes, name, b"").next().is_none() {
+            return Ok(Vec::new());
+        }
         // If all matchers are on this label and no series is deleted, apply them directly to the label's values.
         let (own, ids) = match matchers.iter().all(|matcher| &*matcher.name == name) && deleted.is_empty() {
             true => (matchers, None),

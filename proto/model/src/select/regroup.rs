@@ -41,19 +41,24 @@ impl Regroup {
     /// Removes the labels `names` from sorted input. If `sorted` is set, the output is sorted too. That requires
     /// buffering all series, because the last input series may become the first of the output.
     pub fn without(names: &[String], sorted: bool) -> Self {
-        let names = names.to_vec();
+        let removed = names.to_vec();
+        Self::reducing(names, sorted, move |labels| {
+            let is_removed = |name: &str| removed.iter().any(|removed| removed == name);
+            match labels.iter().any(|(name, _)| is_removed(name)) {
+                true => labels.without(is_removed),
+                false => labels,
+            }
+        })
+    }
+
+    /// Like [`Self::without`], but `reduce` decides for each of the labels `names` whether to remove or change it.
+    pub fn reducing(names: &[String], sorted: bool, reduce: impl Fn(Labels) -> Labels + Send + Sync + 'static) -> Self {
         Self {
             pivot: names.iter().min().filter(|_| !sorted).cloned().unwrap_or_default(),
             keeps_order: false,
             join: None,
             description: format!("without {}", names.join(", ")),
-            relabel: Arc::new(move |labels| {
-                let is_removed = |name: &str| names.iter().any(|removed| removed == name);
-                match labels.iter().any(|(name, _)| is_removed(name)) {
-                    true => labels.without(is_removed),
-                    false => labels,
-                }
-            }),
+            relabel: Arc::new(reduce),
         }
     }
 

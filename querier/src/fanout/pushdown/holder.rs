@@ -88,6 +88,8 @@ pub(super) struct Holder {
     /// Whether this source reads from the bucket, rather than from a receiver's local data.
     pub(super) is_bucket: bool,
     pub(super) is_other_process: bool,
+    /// Whether the source would merge shards of the Prometheus Operator that this read keeps apart.
+    pub(super) merges_shards: bool,
     pub(super) order: Order,
     /// The warnings of the pages received so far, for the caller to take.
     pub(super) warnings: Vec<Warning>,
@@ -135,6 +137,7 @@ impl Holder {
             offered_bytes: 0,
             has_sides: false,
             prefetched: None,
+            merges_shards: false,
         }
     }
 

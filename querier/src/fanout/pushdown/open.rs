@@ -17,6 +17,7 @@ use crate::{
         failures::Failures,
         obstacles, plan,
     },
+    replica_labels::ReplicaLabels,
     settings::Dedup,
 };
 use bytes::Bytes;
@@ -24,11 +25,11 @@ use futures::future::{join, try_join_all};
 use model::{
     label::Labels,
     quota::Hold,
-    select::{Aggregation, Origin, PushDown, SelectError, SelectRequest, SeriesSet, Session},
+    select::{Aggregation, Deduplication, Origin, PushDown, SelectError, SelectRequest, SeriesSet, Session},
     time::Timestamp,
 };
 use promql::engine::PartialAggregation;
-use proto::thanos::session::{Command, Open, Prefetch, Read, decode, malformed};
+use proto::thanos::session::{Command, Open, OperatorShards, Prefetch, Read, decode, malformed};
 use std::sync::Arc;
 
 /// An aggregation over a longer time range probably needs the bucket, so members are not asked to prefetch it.
@@ -169,7 +170,8 @@ impl TenantFanout {
             gateways: assignment.gateways,
             range: request.range,
             is_refused: false,
-            replicas: replicas.map(|how| Replicas::new(how.labels, how.join, request, inseparable_label(work))),
+            replicas: replicas
+                .map(|how| Replicas::new(replica_labels(&how), how.join, request, inseparable_label(work))),
             aggregation: aggregation(work).cloned(),
             work: work.clone(),
             failures,
@@ -197,7 +199,7 @@ impl TenantFanout {
         let opened = match session {
             Some(session) => {
                 let command = self.open_command(&request, work, scans, prefetches)?;
-                self.open_remote(input, session, command).await
+                self.open_remote(input, session, command, work).await
             }
             None => self.open_local(input, request, work, scans).await,
         };
@@ -219,12 +221,15 @@ impl TenantFanout {
         input: &Input,
         mut session: Box<dyn Session>,
         command: Bytes,
+        work: &PushDown,
     ) -> Result<Holder, SelectError> {
         let (response, probe) = (session.exchange(command).await?, self.trace.source(input.source));
         let page = received_page(response.clone(), &probe)?;
         input.verify(&page.blocks)?;
         let name = format!("endpoint {}", self.sources[input.source].name).into();
         let mut holder = Holder::new(Scan::Remote(session, name), input.is_share, probe);
+        holder.merges_shards = !decode::<OperatorShards>(response.clone())?.are_kept
+            && (work.deduplication.as_ref()).is_some_and(|how| replica_labels(how).keeps_shards());
         let fetched = decode::<Prefetch>(response.clone())?.fetched;
         holder.prefetched = fetched.and_then(|all| Some((all, Hold::of(response.len()).ok()?)));
         holder.add(page, read_limit(response)?).map(|()| holder)
@@ -277,6 +282,10 @@ pub(in crate::fanout) fn aggregation(work: &PushDown) -> Option<&Arc<dyn Aggrega
         |name: &str| (work.deduplication.iter().flat_map(|how| &*how.labels)).any(|label| label == name);
     let aggregation = work.aggregation.as_ref();
     aggregation.filter(|it| it.task().is_some() && !it.inseparable_label().is_some_and(is_replica_label))
+}
+
+fn replica_labels(how: &Deduplication) -> ReplicaLabels {
+    ReplicaLabels::new(how.labels.clone(), Dedup::named(how.algorithm).unwrap_or_default())
 }
 
 fn inseparable_label(work: &PushDown) -> Option<&str> {

@@ -106,7 +106,11 @@ impl Window {
             let is_complete = |own: &&[SeriesCopy]| {
                 (copies.iter()).all(|copy| copy.among(own).is_some_and(|own| own.entry.digest == copy.entry.digest))
             };
-            if !purpose.aggregates {
+            // Only a series with a replica label can belong to a shard of the Prometheus Operator.
+            let is_at_risk = |copy: &SeriesCopy| holders[copy.holder].merges_shards;
+            if !purpose.aggregates
+                || (copies.iter().any(is_at_risk) && copies.iter().any(|copy| copy.entry.member != 0))
+            {
                 window.request(&mut copies, None, holders);
             } else if let Some(own) = copies.chunk_by(|a, b| a.holder == b.holder).find(is_complete) {
                 window.offer(own, holders);

@@ -6,6 +6,7 @@ use super::{loaded::Loaded, ordered::Ordered, packed::Entry};
 use crate::{
     groups::{Groups, SERIES_BYTES, bytes_of},
     guards::ClaimAccount,
+    replica_labels::in_use,
 };
 use model::{
     cpu::prefetch::prefetch,
@@ -129,7 +130,8 @@ impl HeldScan {
             return Ok(scan);
         }
         request.hints.labels = None;
-        let mut ordered = Ordered::new(Groups::open(source, request, replica_labels).await?, clock);
+        let names = in_use(&*source, &request, &scan.listing.replica_labels).await;
+        let mut ordered = Ordered::new(Groups::open(source, request, &names).await?, clock);
         ordered.read(&*scan.account).await?;
         (scan.blocks, scan.warnings) = (ordered.groups.blocks(), ordered.groups.warnings());
         if ordered.frontier().is_none() {

@@ -1,11 +1,11 @@
 //! The series that a source has loaded for one fetch of a push-down, and the merging of their HA replicas.
 
+use crate::replica_labels::ReplicaLabels;
 use model::{
     label::Labels,
     select::{JoinReplicas, Samples, SelectError, SelectRequest, Series},
 };
 use proto::thanos::session::malformed;
-use std::sync::Arc;
 use storage::merge::MergedSamples;
 
 /// The series that one fetch of a push-down has loaded.
@@ -75,7 +75,7 @@ impl Loaded {
 
 /// Merges the series of a group of HA replicas into one.
 pub(in crate::fanout) struct Replicas {
-    labels: Arc<[String]>,
+    labels: ReplicaLabels,
     join: JoinReplicas,
     is_projected: bool,
     /// A label, besides the replica labels, in which the series of one group of HA replicas may differ. Series with
@@ -88,7 +88,7 @@ pub(in crate::fanout) struct Replicas {
 
 impl Replicas {
     pub(in crate::fanout) fn new(
-        labels: Arc<[String]>,
+        labels: ReplicaLabels,
         join: JoinReplicas,
         request: &SelectRequest,
         inseparable: Option<&str>,
@@ -121,11 +121,21 @@ impl Replicas {
             members.sort_by(|a, b| a.labels.get(&name).cmp(&b.labels.get(&name)));
             while let Some(last) = members.last() {
                 let start = members.partition_point(|other| other.labels.get(&name) < last.labels.get(&name));
-                out.push(self.join(&mut members.split_off(start))?);
+                self.join_shards(&mut members.split_off(start), out)?;
             }
         } else {
-            out.push(self.join(members)?);
+            self.join_shards(members, out)?;
         }
+        Ok(())
+    }
+
+    /// Drains `members` into one series for each shard of the Prometheus Operator. Shards are in one group, because
+    /// groups must have the same hashes in every release.
+    fn join_shards(&mut self, members: &mut Vec<Series>, out: &mut Vec<Series>) -> Result<(), SelectError> {
+        while let Some(mut shard) = self.labels.take_shard(members) {
+            out.push(self.join(&mut shard)?);
+        }
+        out.push(self.join(members)?);
         Ok(())
     }
 
@@ -146,8 +156,7 @@ impl Replicas {
             return Err(SelectError::unavailable(text));
         }
         if *first != self.last.0 {
-            let without = first.without(|name| self.labels.iter().any(|label| label == name));
-            self.last = (first.clone(), without);
+            self.last = (first.clone(), self.labels.merged(first));
         }
         Ok(Series {
             labels: self.last.1.clone(),

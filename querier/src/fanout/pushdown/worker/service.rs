@@ -10,6 +10,7 @@ use crate::{
     dedup::{Downsampling, gap_fill::join_replicas},
     groups::SERIES_BYTES,
     guards::CancelOnDrop,
+    replica_labels::ReplicaLabels,
     settings::Dedup,
 };
 use bytes::Bytes;
@@ -29,8 +30,8 @@ use prometheus_client::{
 };
 use promql::engine::{Cancel, PartialAggregation, Pool, Runner};
 use proto::thanos::session::{
-    CatalogResponse, Command, Downsampled, Fetch, Fetched, HashSpans, JoinSides, Open, Page, Prefetch, Read, Request,
-    Supplement, decode, encode, malformed, with_usage,
+    CatalogResponse, Command, Downsampled, Fetch, Fetched, HashSpans, JoinSides, Open, OperatorShards, Page, Prefetch,
+    Read, Request, Supplement, decode, encode, malformed, with_usage,
 };
 use std::sync::Arc;
 
@@ -182,9 +183,16 @@ impl Served {
                     prefetch.fetched = scan.fetch(&fetch, request.clone(), &self.scans).await.ok();
                 }
                 let mut response = write_page(page, request)?;
-                for part in [encode(&hashes), encode(&supplements), encode(&prefetch)]
-                    .iter()
-                    .chain(&ranges)
+                let mut shards = OperatorShards::default();
+                shards.are_kept = true;
+                for part in [
+                    encode(&hashes),
+                    encode(&supplements),
+                    encode(&shards),
+                    encode(&prefetch),
+                ]
+                .iter()
+                .chain(&ranges)
                 {
                     response.extend_from_slice(part);
                 }
@@ -242,7 +250,8 @@ impl Served {
                 Some(downsampling) => downsampling.join(parts, dedup, (&hints, range)),
                 None => join_replicas(parts, dedup, &hints, None),
             });
-            replicas = Some(Replicas::new(replica_labels.into(), join, &request, inseparable));
+            let labels = ReplicaLabels::new(replica_labels.into(), dedup);
+            replicas = Some(Replicas::new(labels, join, &request, inseparable));
         }
         let scan = HeldScan::open(
             source,
