@@ -351,7 +351,8 @@ pub struct Settings {
     )]
     pub query_max_samples_together: usize,
 
-    /// Label that distinguishes the replicas of an HA pair; queries deduplicate their series (repeatable)
+    /// Label that distinguishes the replicas of an HA pair; queries deduplicate their series (repeatable). An empty
+    /// value means none; default: `prometheus_replica` and `__replica__`, or none on a Thanos command line
     #[arg(
         long = "query.replica-label",
         env = "NARTHEX_QUERY_REPLICA_LABEL",
@@ -359,7 +360,7 @@ pub struct Settings {
         value_delimiter = ',',
         help_heading = "Querying"
     )]
-    pub query_replica_labels: Vec<String>,
+    pub query_replica_labels: Option<Vec<String>>,
 
     /// Deduplication algorithm: `gaps` (follow one replica and fill its gaps from the others) or `penalty` (as in
     /// Thanos)
@@ -639,6 +640,25 @@ impl Settings {
         self.query_partial_response.or(self.is_thanos().then_some(true))
     }
 
+    /// The labels that `--query.replica-label` names, without its default.
+    pub(crate) fn named_replica_labels(&self) -> Vec<String> {
+        let names = self.query_replica_labels.iter().flatten();
+        names.filter(|name| !name.is_empty()).cloned().collect()
+    }
+
+    /// Whether a querier deduplicates by the replica labels of the sites that it reads.
+    pub(crate) fn uses_site_replica_labels(&self) -> bool {
+        self.thanos.query_mode == "distributed" && self.query_replica_labels.is_none()
+    }
+
+    /// The labels by which queries deduplicate, unless they use those of the sites.
+    pub(crate) fn replica_labels(&self) -> Vec<String> {
+        match self.query_replica_labels.is_some() || self.is_thanos() || self.uses_site_replica_labels() {
+            true => self.named_replica_labels(),
+            false => model::select::replicas::SCRAPER_LABELS.map(str::to_owned).into(),
+        }
+    }
+
     /// Whether the process replaces a Thanos ruler.
     pub(crate) fn is_thanos_ruler(&self) -> bool {
         self.is_thanos() && self.rules.is_separate_role
@@ -786,7 +806,7 @@ impl Settings {
                 "query.remote-read-samples-max",
                 self.query_remote_read_samples_max.to_string(),
             ),
-            ("query.replica-label", self.query_replica_labels.join(",")),
+            ("query.replica-label", self.replica_labels().join(",")),
             ("query.tenant-concurrency", self.query_tenant_concurrency.to_string()),
             ("query.timeout", seconds(self.query_timeout)),
         ];

@@ -113,7 +113,7 @@ pub(super) fn watch_members(
     env: &Env,
     stop: CancellationToken,
 ) {
-    let mut reported: BTreeSet<String> = settings.query_replica_labels.iter().cloned().collect();
+    let mut reported = BTreeSet::from_iter(settings.replica_labels());
     let clock = env.clock.clone();
     let check = async move {
         while stop.run_until_cancelled(clock.sleep(CHECK_INTERVAL)).await.is_some() {

@@ -78,7 +78,7 @@ impl Build<'_> {
         check_writable(env, &gateway_settings.cache_dir)?;
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
         let gateway = gateway.with_header_disk_bytes(settings.store_header_disk_bytes);
-        let gateway = gateway.with_ha_labels(settings.query_replica_labels.clone());
+        let gateway = gateway.with_ha_labels(settings.named_replica_labels());
         if is_embedded {
             gateway.set_bucket_local();
             if settings.compact.data_initial_block_format == Some(crate::settings::compact::Format::Columnar) {

@@ -234,7 +234,7 @@ impl Build<'_> {
             let mut statuses = endpoints.upgrade().into_iter().flat_map(|set| set.statuses());
             !(announces || has_foreign() || statuses.any(|status| matches!(&*status.component, "" | "query")))
         }));
-        parts.uses_site_replica_labels = self.role == Role::Query && self.settings.thanos.query_mode == "distributed";
+        parts.uses_site_replica_labels = self.role == Role::Query && self.settings.uses_site_replica_labels();
         parts.external_labels = local.external.clone();
         parts.has_thanos_source = Some(Box::new(has_thanos));
         parts.limits = Some(ReadLimits::new(reading.quota.clone(), self.book.clone(), registry));

@@ -36,7 +36,7 @@ impl Build<'_> {
             backup_status::follow(store.clone(), &mut self.registry, &self.env, &self.stop);
             replica_labels::follow(
                 ingester,
-                &self.settings.query_replica_labels,
+                &self.settings.replica_labels(),
                 &mut self.registry,
                 &self.env,
                 &self.stop,

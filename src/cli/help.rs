@@ -36,7 +36,7 @@ fn essentials(name: &str) -> Option<(&'static str, [&'static str; 2])> {
             "cluster.join endpoint objstore.config-file grpc.config.file query.replica-label",
             [
                 "query --cluster.join=node1:10901 --objstore.config-file=bucket.yml",
-                "query --endpoint=a:10901 --endpoint=b:10901 --query.replica-label=prometheus_replica",
+                "query --endpoint=a:10901 --endpoint=b:10901",
             ],
         ),
         "query-frontend" => (

@@ -44,7 +44,8 @@ struct Declared {
     /// How others refer to the process when they know it only from the bucket.
     name: String,
     is_store: bool,
-    /// The settings that have an effect on it, by flag.
+    /// The settings that have an effect on it, by flag. A flag whose default has changed is followed by `@` and the
+    /// release, so that it is not compared with earlier releases during an upgrade.
     values: BTreeMap<String, String>,
 }
 
@@ -68,7 +69,9 @@ impl Declared {
         let set = |items: &[String]| Vec::from_iter(BTreeSet::from_iter(items.iter().cloned())).join(",");
         let mut values = vec![("tenant.default", tenancy.default.clone())];
         if role.queries() && !settings.is_thanos() {
-            values.push(("query.replica-label", set(&settings.query_replica_labels)));
+            if !settings.uses_site_replica_labels() {
+                values.push(("query.replica-label@0.6", set(&settings.replica_labels())));
+            }
             values.push((
                 "tenant.header",
                 set(&Vec::from_iter(tenancy.headers.iter().map(|name| name.to_lowercase()))),
@@ -127,7 +130,7 @@ impl Declared {
                 .filter_map(|(peer, other)| Some((peer, other.values.get(flag)?)));
             let (peer, theirs) = values.filter(|(_, theirs)| *theirs != own).min()?;
             Some([
-                ("setting", flag.clone()),
+                ("setting", flag.split('@').take(1).collect()),
                 ("own", shown(own)),
                 ("peer", shown(peer)),
                 ("theirs", shown(theirs)),

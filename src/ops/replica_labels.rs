@@ -2,7 +2,7 @@
 
 use crate::{env::spawn, metric_labels::label_value};
 use ingest::Ingester;
-use model::env::Env;
+use model::{env::Env, select::replicas::SCRAPER_LABELS};
 use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
     registry::Registry,
@@ -13,9 +13,6 @@ use tokio_util::sync::CancellationToken;
 /// The interval between rounds. It is not a multiple of a usual scrape interval, so that each round samples different
 /// requests.
 const INTERVAL: Duration = Duration::from_millis(28_700);
-
-/// Names that only scrapers use.
-const UNAMBIGUOUS: [&str; 2] = ["prometheus_replica", "__replica__"];
 
 /// How long a finding is kept. The values of two series need not differ at every scrape.
 const KEPT_FOR: Duration = Duration::from_secs(30 * 60);
@@ -31,7 +28,12 @@ pub(crate) fn follow(
     let merged = Family::<[(&str, String); 3], Gauge>::default();
     let help = "1 for a metric whose own label is a --query.replica-label, so that queries merge distinct series";
     registry.register("narthex_ingest_replica_label_conflict", help, merged.clone());
-    let labels = Vec::from_iter(labels.iter().filter(|label| !UNAMBIGUOUS.contains(&&***label)).cloned());
+    let labels = Vec::from_iter(
+        labels
+            .iter()
+            .filter(|label| !SCRAPER_LABELS.contains(&&***label))
+            .cloned(),
+    );
     if labels.is_empty() {
         return;
     }
@@ -46,7 +48,7 @@ pub(crate) fn follow(
                 ingester.upgrade().filter(|ingester| ingester.is_ready()),
                 labels.clone(),
             );
-            let find = move || Some(ingester?.metrics_with_own_label(&labels, &UNAMBIGUOUS, round));
+            let find = move || Some(ingester?.metrics_with_own_label(&labels, &SCRAPER_LABELS, round));
             let found = own.spawn.run_blocking("replica labels", find).await;
             for (tenant, label, metric) in found.flatten().unwrap_or_default() {
                 let (_, seen) = findings.entry((tenant.clone(), label.clone())).or_insert_with(|| {

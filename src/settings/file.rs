@@ -9,6 +9,9 @@ use std::{collections::BTreeMap, ffi::OsString, path::PathBuf};
 /// The maximum number of values that one key of the settings file may list.
 const VALUES_MAX: usize = 10_000;
 
+/// The list whose default an empty value turns off.
+const REPLICA_LABEL: &str = "query.replica-label";
+
 /// Inserts the settings of `--config.file` into `arguments`, leaving out those that a variable overrides and those that
 /// the subcommand does not have. Adds warnings about values that have no effect.
 pub(crate) fn merge(
@@ -49,6 +52,9 @@ pub(crate) fn merge(
             .strip_suffix("-file")
             .map_or_else(|| format!("{key}-file"), str::to_owned);
         if from_env(&key).or(from_env(&twin)).is_some() || !values_of(&arguments, &twin).is_empty() {
+            continue;
+        }
+        if key == REPLICA_LABEL && values_of(&arguments, &key).iter().any(|value| value.is_empty()) {
             continue;
         }
         // The file is written for the servers, so it must not rule out a flag of a tool.
@@ -113,7 +119,10 @@ fn flatten(schema: &Command, prefix: &str, map: &Node, flags: &mut Flags) -> Res
         let Some(arg) = flag(schema, &name).filter(|_| known.contains(&&*name)) else {
             return Err(key.unknown_key(&name, value, &known));
         };
-        let values = values(arg, value).map_err(|error| error.under_key(&name))?;
+        let mut values = values(arg, value).map_err(|error| error.under_key(&name))?;
+        if name == REPLICA_LABEL && values.is_empty() {
+            values.push(String::new());
+        }
         if !values.is_empty() && flags.insert(name.clone(), values).is_some() {
             return Err(key.error(format_args!("{name} is set twice, once with dots and once nested")));
         }

@@ -38,7 +38,7 @@ impl Settings {
             cluster_weight: self.cluster_weight,
             store_sync_interval: self.store_sync_interval,
             has_bucket: self.has_bucket(),
-            replica_labels: self.query_replica_labels.clone(),
+            replica_labels: self.named_replica_labels(),
         }
     }
 }

@@ -46,7 +46,15 @@ use tokio::signal::unix::{SignalKind, signal};
 const EARLIEST: Timestamp = i64::MIN / 4;
 
 const BUCKET_LOCATION_FLAGS: [&str; 3] = ["objstore.config", "objstore.config-file", "data.dir"];
-const SERVER_FLAGS: [&str; 6] = ["token", "token-file", "tls.ca", "tls.cert", "tls.key", "no-dedup"];
+const SERVER_FLAGS: [&str; 7] = [
+    "token",
+    "token-file",
+    "tls.ca",
+    "tls.cert",
+    "tls.key",
+    "dedup",
+    "no-dedup",
+];
 
 /// Flags of `export`.
 #[derive(Debug, Args)]
@@ -79,8 +87,11 @@ pub(crate) struct Export {
     /// bucket is read
     #[arg(long, value_name = "URL", value_parser = server)]
     server: Option<String>,
-    /// Keep the HA replicas that the server would deduplicate as separate series
+    /// Have the server merge the replicas of HA pairs, instead of exporting each
     #[arg(long)]
+    dedup: bool,
+    /// Export each replica of an HA pair, which is the default
+    #[arg(long, conflicts_with = "dedup")]
     no_dedup: bool,
     #[command(flatten)]
     bucket: Location,
@@ -188,7 +199,7 @@ impl Export {
         } = match &self.server {
             Some(url) => {
                 let dir = output.directory().map_or_else(std::env::temp_dir, Path::to_owned);
-                let server = from_server::Server::new(url, &self.credentials, !self.no_dedup)?;
+                let server = from_server::Server::new(url, &self.credentials, self.dedup)?;
                 server.select(env, selection, &dir).await?
             }
             None => {

@@ -146,7 +146,10 @@ fn a_querier_reports_other_settings_than_its_ring_but_not_than_its_endpoints() -
     )?;
     await_problem(
         &querier,
-        &["it has replica for --query.replica-label, but", "has nothing"],
+        &[
+            "it has replica for --query.replica-label, but",
+            "has __replica__,prometheus_replica",
+        ],
     )?;
     assert_eq!(querier.log().matches("settings differ").count(), 1);
     Ok(())
@@ -240,5 +243,41 @@ fn a_failed_reload_names_each_file_and_its_tenant() -> Result<()> {
     )?;
     let rules = node.api().get("/api/v1/rules")?.text();
     ensure!(rules.contains("b.yml") && !rules.contains("a.yml"), "{rules}");
+    Ok(())
+}
+
+#[test]
+fn pairs_are_merged_by_default_unless_the_replica_label_is_empty() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let config = |name, text| file(home.path(), name, text).map(|path| format!("--config.file={path}"));
+    let (empty, named) = (
+        config("empty.yml", "query.replica-label: []")?,
+        config("named.yml", "query.replica-label: [replica]")?,
+    );
+    let pods = ["0", "1", "shard-1-0", "shard-1-1"].map(|pod| format!("prometheus_replica=\"prometheus-k8s-{pod}\""));
+    let others =
+        ["__replica__", "replica"].map(|name| ["a", "b"].map(|value| format!("{name}=\"{value}\",x=\"{name}\"")));
+    let lines = Vec::from_iter(
+        pods.iter()
+            .chain(others.as_flattened())
+            .map(|labels| format!("m{{{labels}}} 1\n")),
+    );
+    for (flags, expected) in [
+        (&[][..], 5),
+        (&[&*named], 7),
+        (&[&*empty], 8),
+        (&["--query.replica-label="], 8),
+        (&[&*named, "--query.replica-label="], 8),
+    ] {
+        let node = start(home.path(), "receive", flags)?;
+        let mut client = Client::new(&node.launch().url, &[], TIMEOUT);
+        let response = client.post("/api/v1/import/prometheus", "", lines.concat().as_bytes())?;
+        ensure!(response.status < 300, "{}", response.text());
+        for path in ["query?query=m", "series?match[]=m"] {
+            let text = node.api().get(&format!("/api/v1/{path}"))?.text();
+            assert_eq!(text.matches("__name__").count(), expected, "{flags:?}: {text}");
+            assert_eq!(text.contains("\"prometheus-k8s-shard-1\""), flags.is_empty(), "{text}");
+        }
+    }
     Ok(())
 }

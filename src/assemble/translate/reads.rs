@@ -78,7 +78,7 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
         subquery_step: settings.query_default_evaluation_interval,
         samples_max: settings.query_max_samples.min(samples_together_max(settings, env)),
         partial_response: settings.partial_response(),
-        replica_labels: settings.query_replica_labels.clone(),
+        replica_labels: settings.replica_labels(),
         samples_together_max: match settings.query_max_samples_together {
             // Without the flag, set no combined sample limit: the memory quota already bounds queries and keeps room
             // for small ones.
