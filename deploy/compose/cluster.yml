@@ -19,7 +19,6 @@ x-receive: &receive-environment
   # The receivers share the rule groups.
   NARTHEX_RULE_FILE: /etc/narthex/rules.yml
   NARTHEX_ALERTMANAGERS_URL: http://alertmanager:9093
-  NARTHEX_QUERY_REPLICA_LABEL: replica,prometheus_replica
 
 x-prometheus: &prometheus
   image: prom/prometheus:v3.5.3
@@ -73,7 +72,6 @@ services:
       # The querier learns the other members, also later ones, from any member that responds.
       - --cluster.join=receive-1:10901,receive-2:10901,receive-3:10901
       - --endpoint=store:10901
-      - --query.replica-label=replica,prometheus_replica
     tmpfs: ["/data"]
     ports: ["127.0.0.1:10904:10902"]
 

@@ -23,9 +23,9 @@ serviceAccount:
 
 # Such as 90d. Empty keeps samples forever.
 retention: ""
-# The labels that tell the servers of an HA pair apart, in queries and in rules. Some exporters have their own label
-# `replica`, so prefer [prometheus_replica, __replica__] unless your pairs use it.
-replicaLabels: [replica, prometheus_replica]
+# The labels that tell the servers of an HA pair apart, in queries and in rules. If null, a new release gets
+# [prometheus_replica, __replica__], and an upgrade keeps the labels that it has. [] turns deduplication off.
+replicaLabels: null
 # Further flags for all processes, such as {query.timeout: 1m}.
 settings: {}
 # The content of --limits.file. A change restarts nothing.

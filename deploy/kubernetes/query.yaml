@@ -21,7 +21,6 @@ spec:
             # Any member that responds names the others, also those that join later.
             - --cluster.join=narthex-receive-0.narthex-receive:10901,narthex-receive-1.narthex-receive:10901,narthex-receive-2.narthex-receive:10901
             - --endpoint=narthex-store-0.narthex-store:10901
-            - --query.replica-label=replica,prometheus_replica
           resources:
             requests: {cpu: 250m, memory: 512Mi}
             limits: {memory: 4Gi}

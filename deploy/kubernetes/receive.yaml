@@ -31,8 +31,6 @@ spec:
             - --cluster.replication-factor=3
             - --cluster.zone=$(ZONE)
             - --objstore.config-file=/etc/bucket/bucket.yml
-            # The receivers evaluate the rules, so they need the queriers' replica labels.
-            - --query.replica-label=replica,prometheus_replica
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -111,7 +111,7 @@ def await_every_sample(client, end=None):
     def agrees(replica):
         query = urllib.parse.urlencode({'query': '{job="node"}[1h]', 'time': end})
         taken = samples(json.loads(fetch(f'http://{PAIR[replica]}/api/v1/query?{query}'))['data']['result'])
-        stored = samples(client.query(f'{{job="node",replica="{replica}"}}[1h]', time=end, dedup='false'))
+        stored = samples(client.query(f'{{job="node",prometheus_replica="{replica}"}}[1h]', time=end, dedup='false'))
         assert stored == taken, f'{sum(map(len, stored.values()))} samples of {sum(map(len, taken.values()))}'
         return taken
 
@@ -183,7 +183,7 @@ def kustomize():
 def install():
     start('alertmanager', 'prometheus-alertmanager', '--storage.path=alerts', '--cluster.listen-address=',
           '--config.file=' + write('alertmanager.yml', {'route': {'receiver': 'none'}, 'receivers': [{'name': 'none'}]}))
-    deploy('narthex', RING)
+    deploy('narthex', RING, 'replicaLabels={ha,prometheus_replica}')
     client = Client('narthex')
     assert sorted(member['zone'] for member in client.members()) == ['a', 'b', 'c'], client.members()
     assert client.call('cluster/nodes')['data'][0]['node'] in [member['address'] for member in client.members()]
@@ -200,7 +200,7 @@ def push_and_alert(client):
     client.trust()
     for replica, address in PAIR.items():
         config = write(f'{replica}.yml', {
-            'global': {'scrape_interval': '1s', 'external_labels': {'replica': replica}},
+            'global': {'scrape_interval': '1s', 'external_labels': {'prometheus_replica': replica}},
             'scrape_configs': [{'job_name': 'node', 'static_configs': [{'targets': [f'{GATEWAY}:9093']}],
                                 'metric_relabel_configs': [{'source_labels': ['__name__'], 'regex': 'go_memstats.*', 'action': 'keep'}]}],
             'remote_write': [{'url': f'https://narthex.{NAMESPACE}.svc:10902/api/v1/write', 'tls_config': {'ca_file': 'ca.crt'},
@@ -256,6 +256,7 @@ def upgrade(client):
     deploy('narthex', RING, 'retention=1y', 'tls.extraNames={metrics.internal,10.1.2.3}')
     assert 'does match' in run('openssl', 'x509', '-noout', '-checkip', '10.1.2.3', stdin=secret('narthex-tls')['tls.crt'])
     assert not before & receiver_ids(), 'Helm returned before every pod was replaced'
+    assert '- ha\n' in run('kubectl', 'get', 'configmap/narthex', '-oyaml'), 'the upgrades lost a replica label'
     await_every_sample(client)
 
 

@@ -173,7 +173,7 @@ fn kubernetes_pods_form_a_cluster_that_survives_losing_a_receiver() -> Result<()
             })?;
             servers.remove(writers[0]).context("not started")?.kill()?;
         }
-        let line = format!("hello{{via=\"{writer}\",replica=\"a\"}} 1 {}\n", now_ms());
+        let line = format!("hello{{via=\"{writer}\",prometheus_replica=\"a\"}} 1 {}\n", now_ms());
         let line = line.replace("\"a\"", "\"b\"") + &line;
         eventually(|| {
             let response = client(&servers[writer]).post("/api/v1/import/prometheus", "", line.as_bytes())?;

@@ -1,13 +1,13 @@
-# One of an HA pair: both scrape the same targets, and the querier returns each series once, without the label `replica`.
+# One of an HA pair: both scrape the same targets, and the querier returns each series once, without `prometheus_replica`.
 global:
   scrape_interval: 5s
-  external_labels: {cluster: demo, replica: a}
+  external_labels: {cluster: demo, prometheus_replica: a}
 
 rule_files: [alerts.yml]
 alerting:
   alertmanagers: [{static_configs: [{targets: ["alertmanager:9093"]}]}]
   # Without the label, Alertmanager merges the alerts of the pair.
-  alert_relabel_configs: [{action: labeldrop, regex: replica}]
+  alert_relabel_configs: [{action: labeldrop, regex: prometheus_replica}]
 
 scrape_configs:
   - job_name: narthex

@@ -1,12 +1,12 @@
 # ../config/cluster.prometheus-a.yml with TLS and tokens.
 global:
   scrape_interval: 5s
-  external_labels: {cluster: demo, replica: a}
+  external_labels: {cluster: demo, prometheus_replica: a}
 
 rule_files: [alerts.yml]
 alerting:
   alertmanagers: [{static_configs: [{targets: ["alertmanager:9093"]}]}]
-  alert_relabel_configs: [{action: labeldrop, regex: replica}]
+  alert_relabel_configs: [{action: labeldrop, regex: prometheus_replica}]
 
 scrape_configs:
   - job_name: narthex

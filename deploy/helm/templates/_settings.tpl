@@ -17,7 +17,13 @@
 {{- define "narthex.settings" -}}
 {{- $all := dict "log.format" "json" }}
 {{- if not (include "narthex.bucketSecret" .) }}{{ $_ := set $all "data.initial-block-format" "columnar" }}{{ end }}
-{{- with .Values.replicaLabels }}{{ $_ := set $all "query.replica-label" . }}{{ end }}
+{{- $labels := .Values.replicaLabels }}
+{{- if kindIs "invalid" $labels }}
+{{- /* An upgrade keeps the labels, because a pair that lost its label would count twice. */}}
+{{- $before := lookup "v1" "ConfigMap" .Release.Namespace (include "narthex.name" .) | dig "data" "narthex.yml" "" | fromYaml }}
+{{- $labels = dig "query.replica-label" (list "prometheus_replica" "__replica__") $before }}
+{{- end }}
+{{- $_ := set $all "query.replica-label" $labels }}
 {{- with .Values.retention }}{{ $_ := set $all "retention" . }}{{ end }}
 {{- with .Values.ingress.host }}
 {{- $_ := set $all "web.external-url" (print (ternary "http" "https" (empty $.Values.ingress.tlsSecret)) "://" .) }}
