@@ -127,7 +127,7 @@ impl TenantSelect {
     }
 
     async fn select_series(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        self.check_range(request.range)?;
+        self.check_range(request.needed())?;
         request.range = self.core.retained(&self.tenant, request.range);
         let (blocks, pin) = self.requested_blocks(&request)?;
         if !blocks.is_empty() && !request.sorted {
@@ -145,7 +145,7 @@ impl TenantSelect {
 
     /// Returns warnings about samples that a request would select, and that were lost or partly refused.
     fn warnings(&self, request: &SelectRequest) -> Vec<Warning> {
-        let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, request.range);
+        let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, request.needed());
         warnings.extend(self.core.series_admission.partial.warning(&self.tenant, request));
         warnings
     }
@@ -330,7 +330,7 @@ impl Select for TenantSelect {
         let mut request = request.clone();
         request.range = self.core.retained(&self.tenant, request.range);
         Some(Box::pin(async move {
-            self.check_range(request.range)?;
+            self.check_range(request.needed())?;
             let (blocks, pin) = self.requested_blocks(&request)?;
             Ok(Box::new(self.join(&request, key, &blocks, &pin).await?) as Box<dyn IdentifiedSet>)
         }))
@@ -338,7 +338,7 @@ impl Select for TenantSelect {
 
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
         Box::pin(async move {
-            self.check_range(request.range)?;
+            self.check_range(request.needed())?;
             if self.has_handed_over() {
                 return Ok(Some(Catalog::default()));
             }

@@ -3,10 +3,10 @@
 mod flaw;
 mod strict;
 mod penalty;
-pub mod gap_fill;
 mod projecting;
 pub(crate) mod rules;
 
+pub use penalty::by_penalty;
 pub(crate) use projecting::Downsampling;
 pub(crate) use strict::incomplete;
 
@@ -16,18 +16,19 @@ use crate::{
     settings::Dedup,
 };
 use futures::future::BoxFuture;
-use gap_fill::join_replicas;
 use model::{
     error::Warning,
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        Chunk, Deduplication, ExemplarSeries, Hints, JoinReplicas, LabelList, LabelQuery, Layer, Listed, PushDown,
+        Deduplication, ExemplarSeries, Hints, JoinReplicas, LabelList, LabelQuery, Layer, Listed, Margin, PushDown,
         Regroup, Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer,
     },
     time::TimeRange,
 };
+use penalty::{PenaltySamples, adjusts_counters};
 use std::sync::Arc;
+use storage::replicas::{MARGIN_MS, Merged};
 use strict::Strict;
 
 /// The read options of a request: partial response and HA deduplication.
@@ -47,6 +48,14 @@ impl ReadOptions {
             partial: true,
             replica_labels: Arc::default(),
             dedup,
+        }
+    }
+
+    /// Returns how far beyond its time range a read with these options depends on the samples.
+    pub(crate) fn margin_ms(&self) -> i64 {
+        match self.dedup {
+            Dedup::Gaps if !self.replica_labels.is_empty() => MARGIN_MS,
+            _ => 0,
         }
     }
 
@@ -113,9 +122,18 @@ impl Read {
             ..request.clone()
         };
         replicas.hints.newest_only = false;
-        if self.dedup == Dedup::Penalty {
+        match self.dedup {
             // The penalty algorithm's choice depends on the start time, so start where Thanos and Prometheus do.
-            replicas.range.min = request.range.min.saturating_sub(request.hints.lead_ms);
+            Dedup::Penalty => replicas.range.min = request.range.min.saturating_sub(request.hints.lead_ms),
+            Dedup::Gaps if request.labels_only => {}
+            Dedup::Gaps => {
+                replicas.range = request.range.widened(MARGIN_MS);
+                replicas.margin = Some(Margin {
+                    needed: request.range,
+                    newest_only: request.hints.newest_only,
+                    labels: self.replica_labels.clone(),
+                });
+            }
         }
         replicas
     }
@@ -125,7 +143,7 @@ impl Read {
         let range = request.range;
         Arc::new(move |parts| match &downsampling {
             Some(downsampling) => downsampling.join(parts, dedup, (&hints, range)),
-            None => join_replicas(parts, dedup, &hints, None),
+            None => join_replicas(parts, dedup, (&hints, range)),
         })
     }
 
@@ -261,12 +279,16 @@ impl SetLayer for Projected {
     }
 }
 
-/// Returns the chunks of all `replicas`, sorted by time.
-fn all_chunks(replicas: &[Box<dyn Samples>]) -> SelectResult<Vec<Chunk>> {
-    let mut chunks = Vec::new();
-    for replica in replicas {
-        chunks.extend(replica.chunks()?);
+/// Joins the raw samples of the replicas of one series, for a selector with these hints and this range.
+pub(crate) fn join_replicas(
+    replicas: Vec<Box<dyn Samples>>,
+    dedup: Dedup,
+    (hints, range): (&Hints, TimeRange),
+) -> Box<dyn Samples> {
+    let counter = adjusts_counters(&hints.function);
+    match dedup {
+        // Apply the penalty algorithm even to a counter with one replica, because Thanos removes its resets too.
+        Dedup::Penalty if counter || replicas.len() > 1 => Box::new(PenaltySamples::new(replicas, counter, hints.lead_ms)),
+        _ => Merged::of(replicas, hints.reading, range),
     }
-    chunks.sort_by_key(|chunk| (chunk.min_time, chunk.max_time));
-    Ok(chunks)
 }

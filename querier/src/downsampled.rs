@@ -13,7 +13,7 @@ pub(crate) use estimate::{needs_raw, needs_spread, shows_peaks_of_newest, tolera
 use estimate::Method;
 use model::{
     sample::SampleBuffer,
-    select::{Chunk, Hints, Resolution, Samples, SelectError, WindowReader, WindowedSamples},
+    select::{Chunk, Hints, Reading, Resolution, Samples, SelectError, WindowReader, WindowedSamples},
     time::{TimeRange, Timestamp},
 };
 use narrow::{NarrowReader, Selector};
@@ -49,8 +49,6 @@ pub(crate) struct Usage {
     pub(crate) is_uncertain: bool,
     /// Whether the function needs individual samples, which downsampled windows do not keep.
     pub(crate) lacks_samples: bool,
-    /// Whether a counter switches HA replica where its increase is uncertain.
-    pub(crate) has_uncertain_switch: bool,
 }
 
 /// A callback that runs for each read of a series with aggregate chunks.
@@ -90,6 +88,7 @@ pub(crate) fn project(
         },
         range,
         first_step: range.min.saturating_add(hints.range_ms - 1),
+        is_counter: hints.reading != Reading::Values,
         on_use: Arc::clone(on_use),
     };
     let (source, by_chunk) = match *join {
@@ -142,6 +141,7 @@ struct Purpose {
     range: TimeRange,
     /// The time at which the range of the first step ends.
     first_step: Timestamp,
+    is_counter: bool,
     on_use: OnUse,
 }
 
@@ -228,9 +228,9 @@ impl Samples for View {
         let (resolved, mut raw) = (source.resolved()?, SampleBuffer::default());
         source.raw.read(range, &mut raw)?;
         let used = resolved.spans().filter(|(span, _)| span.overlaps(range));
-        let read = resolved.read_checked((*projection, *spacing), &raw, range, buffer);
+        let is_counter = source.purpose.is_counter && *projection != Projection::Count;
+        (resolved.read_as((*projection, *spacing), is_counter, &raw, range, buffer)).map_err(corrupt)?;
         (source.purpose.on_use)(Usage {
-            has_uncertain_switch: read.map_err(corrupt)?,
             resolution: used.map(|(_, resolution)| resolution).max().unwrap_or(0),
             is_uncertain: resolved.uncertain().iter().any(|span| span.overlaps(range)),
             lacks_samples: (source.purpose.needs_samples(&raw)).is_some_and(|needed| has_windows(resolved, needed)),
@@ -280,7 +280,7 @@ impl Samples for Downsampled {
 
     fn windowed(&self) -> Option<&dyn WindowedSamples> {
         if self.source.is_raw() {
-            return self.source.raw.windowed();
+            return None;
         }
         let is_mixed = || {
             let mut chunks = self.source.stored.iter().flatten();

@@ -470,7 +470,7 @@ impl TenantFanout {
             aggregated: offered.map(|_| selector_hash(&request.matchers)),
             ..self.read_of(request, work.is_some())
         };
-        let mut failures = self.failures_of(&request.matchers, request.range)?;
+        let mut failures = self.failures_of(&request.matchers, request.needed())?;
         let (catalogs, sessions) = match self.needs_catalogs(read) {
             true => Some(
                 self.fetch_catalogs(request, self.likely_scans(read, work), offered.is_some(), &mut failures)
@@ -511,7 +511,7 @@ impl TenantFanout {
             ..request.clone()
         };
         let set = match plan {
-            ReadPlan::Direct => self.read_first(&ordered, self.failures(request.range)?).await?,
+            ReadPlan::Direct => self.read_first(&ordered, self.failures(request.needed())?).await?,
             ReadPlan::HashJoin => self.join(&ordered).await?,
             ReadPlan::SortedMerge(assignment) => {
                 drop(sessions);

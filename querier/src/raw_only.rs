@@ -45,7 +45,7 @@ impl Layer for RawOnly {
     }
 
     async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
-        let range = request.range;
+        let range = request.needed();
         let select = self.finest.select(request);
         let set = match self.needs_every_replica {
             true => model::select::replicas::scope(Arc::default(), select).await?,

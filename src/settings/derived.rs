@@ -9,13 +9,14 @@ use anyhow::ensure;
 use config::{Role, Secret};
 use model::env::Env;
 use querier::{
-    dedup::gap_fill::{ReplicaSamples, by_penalty, by_union},
+    dedup::by_penalty,
     frontend::FrontendSettings,
 };
 use std::{net::IpAddr, time::Duration};
 use storage::{
     block::BlockFormat,
-    compact::{CompactorSettings, Deduplication},
+    compact::{CompactorSettings, Deduplication, Reduction},
+ merge::MergedSamples,
 };
 
 /// The compactor's directory inside the data directory.
@@ -58,10 +59,10 @@ impl Settings {
         }
         settings.deduplication = (!flags.deduplication_replica_labels.is_empty()).then(|| Deduplication {
             labels: flags.deduplication_replica_labels.clone(),
-            merge: match flags.deduplication_func {
-                None | Some(ReplicaFunc::Gaps) => |replicas| Box::new(ReplicaSamples::new(replicas)),
-                Some(ReplicaFunc::Penalty) => by_penalty,
-                Some(ReplicaFunc::Chain) => by_union,
+            reduction: match flags.deduplication_func {
+                None | Some(ReplicaFunc::Gaps) => Reduction::Thin,
+                Some(ReplicaFunc::Penalty) => Reduction::Merge(by_penalty),
+                Some(ReplicaFunc::Chain) => Reduction::Merge(MergedSamples::join),
             },
         });
         settings.keeps_copy_labels = self.is_thanos();

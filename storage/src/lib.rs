@@ -13,7 +13,7 @@ pub mod index;
 mod columnar;
 pub mod block;
 pub mod prometheus;
-pub mod counter;
+pub mod replicas;
 pub mod downsample;
 pub mod bucket;
 pub mod gateway;

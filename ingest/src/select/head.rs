@@ -204,8 +204,18 @@ impl HeadSeries {
         }
         let hold = Hold::of(selection.len() * size_of::<u32>())?;
         let mut candidates = selection.candidates();
+        let has_label = |name: &String| {
+            let index = core.head.index.read();
+            (index.postings(tenant).zip(index.symbol(name))).is_some_and(|(all, name)| all.value_count(name) > 0)
+        };
+        let (range, newest_only) = match &request.margin {
+            Some(margin) if !margin.labels.is_empty() && !margin.labels.iter().any(has_label) => {
+                (request.needed(), margin.newest_only)
+            }
+            _ => (request.range, request.hints.newest_only),
+        };
         if !request.is_active_only() {
-            drop_ended(core, &mut candidates, request.range.min);
+            drop_ended(core, &mut candidates, range.min);
         }
         Ok(Self {
             core: Arc::clone(core),
@@ -217,9 +227,9 @@ impl HeadSeries {
                 hold,
             },
             wanted: Wanted {
-                range: request.range,
+                range,
                 labels_only: request.labels_only,
-                newest_only: request.hints.newest_only,
+                newest_only,
                 has_empty: request.is_active_only(),
                 origin: ORIGIN.into(),
             },

@@ -4,7 +4,7 @@ pub use crate::stale::{STALE_NAN, STALE_NAN_BITS, is_stale};
 use crate::{
     histogram::{Histogram, ResetHint},
     label::Labels,
-    time::Timestamp,
+    time::{TimeRange, Timestamp},
 };
 use std::sync::Arc;
 
@@ -50,6 +50,40 @@ pub struct Exemplar {
     pub at: Timestamp,
 }
 
+/// Returns whether start timestamps indicate a counter reset between two `(timestamp, start timestamp)` pairs.
+///
+/// A start timestamp equal to the previous sample's time is ambiguous. It marks delta samples, where each begins when
+/// the last one ended, but also a cumulative counter of unknown age that uses its first sample as its start. It counts
+/// as a reset only if the previous sample has a valid start timestamp of its own.
+#[inline]
+pub fn is_start_timestamp_reset(before: (Timestamp, Timestamp), after: (Timestamp, Timestamp)) -> bool {
+    let start = after.1;
+    if start == 0 || start >= after.0 {
+        return false;
+    }
+    start > before.0 || (start == before.0 && before.1 != 0 && before.1 < before.0)
+}
+
+/// A time after a sample of a merged series in which an HA replica was scraping, so that it is no end of the series.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Bridge {
+    /// From the sample to the next, which comes from another replica.
+    pub span: TimeRange,
+    /// The scrape interval.
+    pub interval: i64,
+    /// The value that a counter would have had at the end of the span without the switch; 0 if unknown.
+    pub level: f64,
+}
+
+/// Where a merged series switches between HA replicas. Both lists are ascending.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Seams {
+    /// The switches without a gap.
+    pub bridges: Vec<Bridge>,
+    /// What was added to a counter's values, or to a histogram's count, from each time on.
+    pub offsets: Vec<(Timestamp, f64)>,
+}
+
 /// Decoded samples of one series in columns, sorted by time and without duplicate timestamps.
 ///
 /// Floats and histograms are stored separately, and a timestamp occurs in only one of them.
@@ -63,6 +97,8 @@ pub struct SampleBuffer {
     pub starts: Vec<Timestamp>,
     /// Histograms, stale ones included.
     pub histograms: Vec<HistogramSample>,
+    /// The switches between HA replicas, if there are any.
+    pub seams: Option<Box<Seams>>,
 }
 
 impl SampleBuffer {
@@ -72,6 +108,7 @@ impl SampleBuffer {
         self.values.clear();
         self.starts.clear();
         self.histograms.clear();
+        self.seams = None;
     }
 
     /// Number of samples of both kinds.
@@ -88,6 +125,17 @@ impl SampleBuffer {
     pub fn contains(&self, at: Timestamp) -> bool {
         self.timestamps.binary_search(&at).is_ok()
             || self.histograms.binary_search_by_key(&at, |sample| sample.at).is_ok()
+    }
+
+    /// Returns the time from the first sample in `range` to the last.
+    pub fn span_within(&self, range: TimeRange) -> Option<TimeRange> {
+        fn ends<T>(all: &[T], range: TimeRange, time: fn(&T) -> Timestamp) -> impl Iterator<Item = Timestamp> + Clone {
+            let rest = &all[all.partition_point(|sample| time(sample) < range.min)..];
+            let inside = &rest[..rest.partition_point(|sample| time(sample) <= range.max)];
+            inside.first().into_iter().chain(inside.last()).map(time)
+        }
+        let ends = ends(&self.timestamps, range, |at| *at).chain(ends(&self.histograms, range, |sample| sample.at));
+        Some(TimeRange::new(ends.clone().min()?, ends.max()?))
     }
 
     /// Returns a copy without the samples at the times that `is_removed` selects.

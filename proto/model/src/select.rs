@@ -42,6 +42,8 @@ pub struct SelectRequest {
     pub matchers: Vec<Matcher>,
     /// The time range. Samples outside it may be omitted.
     pub range: TimeRange,
+    /// Set if `range` includes a margin for the merge of HA replicas.
+    pub margin: Option<Margin>,
     /// Whether series must be sorted by labels. Merging needs this; a single source is faster without it.
     pub sorted: bool,
     /// Whether only labels are needed and samples may be left out.
@@ -55,6 +57,17 @@ pub struct SelectRequest {
     pub hints: Hints,
     /// The account to charge for memory that the source buffers for the response, if the caller tracks it.
     pub account: Option<Arc<dyn Account>>,
+}
+
+/// What a request was before its range was widened for the merge of HA replicas.
+#[derive(Debug, Clone)]
+pub struct Margin {
+    /// The time range that the result needs.
+    pub needed: TimeRange,
+    /// The original [`Hints::newest_only`].
+    pub newest_only: bool,
+    /// The replica labels. A source may serve the original request if none of its series has one. Empty if it must not.
+    pub labels: Arc<[String]>,
 }
 
 /// Tracks the memory that a source buffers for a response, so that the caller can count it against its own limit.
@@ -100,6 +113,7 @@ impl SelectRequest {
         Self {
             matchers,
             range,
+            margin: None,
             sorted: true,
             labels_only: false,
             limit: 0,
@@ -109,10 +123,37 @@ impl SelectRequest {
         }
     }
 
+    /// Returns the time range without the margin. A result is complete if no sample in it is missing.
+    pub fn needed(&self) -> TimeRange {
+        (self.margin.as_ref()).map_or(self.range, |margin| margin.needed.intersect(self.range))
+    }
+
     /// Returns whether the request includes the block with this ULID. Pass `""` for data outside blocks.
     pub fn includes_block(&self, ulid: &str) -> bool {
         let value = |matcher: &Matcher| if &*matcher.name == BLOCK_ID { ulid } else { "" };
         self.blocks.iter().all(|matcher| matcher.matches(value(matcher)))
+    }
+}
+
+/// How a series that is merged from HA replicas must be returned.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Reading {
+    /// With the values that the replicas have.
+    #[default]
+    Values,
+    /// As a counter that continues across each switch of replica.
+    Counter,
+    /// As a counter with evenly spaced samples, for a client that cannot be told of the switches.
+    ExportedCounter,
+}
+
+impl Reading {
+    /// Returns what the PromQL function `function` needs of its argument.
+    pub fn of(function: &str) -> Self {
+        match function {
+            "rate" | "increase" | "irate" | "resets" => Self::Counter,
+            _ => Self::Values,
+        }
     }
 }
 
@@ -129,6 +170,8 @@ pub struct Hints {
     pub lead_ms: i64,
     /// The function or aggregation around the selector, or empty.
     pub function: String,
+    /// Whether the samples reach a counter function, directly or through a subquery.
+    pub reading: Reading,
     /// The grouping labels of the enclosing aggregation.
     pub grouping: Vec<String>,
     /// Whether `grouping` is `by` (else `without`).
@@ -183,7 +226,7 @@ pub trait Samples: Send + Sync {
     }
 
     /// Returns `Some` if the choice of samples depends on the PromQL window being evaluated, as it does for
-    /// deduplicated series. [`Self::read`] then treats its whole range as one such window.
+    /// downsampled series. [`Self::read`] then treats its whole range as one such window.
     fn windowed(&self) -> Option<&dyn WindowedSamples> {
         None
     }

@@ -52,6 +52,12 @@ impl TimeRange {
         self.min <= other.max && other.min <= self.max
     }
 
+    /// Returns the range with `margin_ms` added at each end.
+    #[must_use]
+    pub const fn widened(&self, margin_ms: i64) -> TimeRange {
+        TimeRange::new(self.min.saturating_sub(margin_ms), self.max.saturating_add(margin_ms))
+    }
+
     /// Returns the intersection, which is empty if the ranges do not overlap.
     pub fn intersect(&self, other: TimeRange) -> TimeRange {
         TimeRange::new(self.min.max(other.min), self.max.min(other.max))

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use model::{
     error::Warning,
     matcher::{MatchOp, Matcher},
-    select::{BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Lineage, Resolution, SelectError, SelectRequest},
+    select::{BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Margin, Reading, Lineage, Resolution, SelectError, SelectRequest},
     time::TimeRange,
     trace::{self, BucketUsage},
 };
@@ -129,6 +129,22 @@ pub struct Read {
     is_projected: bool,
     #[prost(string, repeated, tag = "14")]
     projection: Vec<String>,
+    #[prost(bool, tag = "15")]
+    is_counter: bool,
+    #[prost(message, optional, tag = "16")]
+    margin: Option<WireMargin>,
+}
+
+#[derive(Message)]
+struct WireMargin {
+    #[prost(sint64, tag = "1")]
+    min_time: i64,
+    #[prost(sint64, tag = "2")]
+    max_time: i64,
+    #[prost(bool, tag = "3")]
+    newest_only: bool,
+    #[prost(string, repeated, tag = "4")]
+    labels: Vec<String>,
 }
 
 #[derive(Message)]
@@ -165,6 +181,13 @@ impl Read {
             newest_only: hints.newest_only,
             is_projected: hints.labels.is_some(),
             projection: hints.labels.as_deref().unwrap_or_default().to_vec(),
+            is_counter: hints.reading != Reading::Values,
+            margin: request.margin.as_ref().map(|margin| WireMargin {
+                min_time: margin.needed.min,
+                max_time: margin.needed.max,
+                newest_only: margin.newest_only,
+                labels: margin.labels.to_vec(),
+            }),
         }
     }
 
@@ -187,7 +210,13 @@ impl Read {
             sorted: false,
             labels_only: self.labels_only,
             blocks: matchers(&self.blocks)?,
+            margin: self.margin.map(|margin| Margin {
+                needed: TimeRange::new(margin.min_time, margin.max_time),
+                newest_only: margin.newest_only,
+                labels: margin.labels.into(),
+            }),
             hints: Hints {
+                reading: if self.is_counter { Reading::Counter } else { Reading::of(&self.function) },
                 step_ms: self.step_ms,
                 range_ms: self.range_ms,
                 lead_ms: self.lead_ms,

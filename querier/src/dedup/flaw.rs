@@ -1,4 +1,4 @@
-//! The reasons why deduplication or downsampled data may have made a query's result wrong.
+//! The reasons why downsampled data may have made a query's result wrong.
 
 use crate::downsampled::needs_spread;
 use model::error::{ErrorKind, Fault, Warning, WarningKind};
@@ -19,12 +19,6 @@ pub(crate) enum Flaw {
     NoSamples(String),
     /// A selector in a subquery is narrower than the windows that it has read.
     Subquery,
-    /// A counter has a gap that only an HA replica with another sample type could fill.
-    ReplicaTypes,
-    /// The samples of a counter's HA replicas do not determine its increase or resets at a gap.
-    ReplicaGap,
-    /// A selector in a subquery switches between HA replicas whose values do not fit together as those of a counter.
-    ReplicaInSubquery,
 }
 
 impl Flaw {
@@ -36,23 +30,14 @@ impl Flaw {
             Self::NoStarts => "no start timestamps",
             Self::NoSamples(function) => function,
             Self::Subquery => "narrow subquery",
-            Self::ReplicaTypes => "mixed replicas",
-            Self::ReplicaGap => "joined replicas",
-            Self::ReplicaInSubquery => "replicas in a subquery",
         }
     }
 
-    pub(super) fn named(name: String) -> Self {
-        let fixed = [
-            Self::Overlap,
-            Self::NoStarts,
-            Self::Subquery,
-            Self::ReplicaTypes,
-            Self::ReplicaGap,
-            Self::ReplicaInSubquery,
-        ];
+    /// Returns `None` for a flaw of another release that this one does not have.
+    pub(super) fn named(name: String) -> Option<Self> {
+        let fixed = [Self::Overlap, Self::NoStarts, Self::Subquery];
         let known = fixed.into_iter().find(|flaw| flaw.name() == name);
-        known.unwrap_or(Self::NoSamples(name))
+        known.or_else(|| (!name.contains(' ')).then_some(Self::NoSamples(name)))
     }
 
     /// Returns the error of a query that accepts no guesses, if downsampled data cannot answer it.
@@ -87,22 +72,7 @@ impl Flaw {
                 "the result of a subquery may be wrong: part of its range was read from downsampled data, \
                  whose averages hide peaks"
             }
-            Self::ReplicaTypes => {
-                "HA replicas of a counter have different sample types, so a gap was not filled; the result may be too low"
-            }
-            Self::ReplicaGap => {
-                "HA replicas of a counter disagree at a gap, so its increase or resets there may be wrong; \
-                 compare them with dedup=false"
-            }
-            Self::ReplicaInSubquery => {
-                "HA replicas of a counter disagree at a gap, which a subquery may see as a reset or a jump; \
-                 apply the function to a range selector"
-            }
         };
-        let kind = match self {
-            Self::Overlap | Self::NoStarts | Self::NoSamples(_) | Self::Subquery => WarningKind::Downsampled,
-            Self::ReplicaTypes | Self::ReplicaGap | Self::ReplicaInSubquery => WarningKind::ReplicasDiffer,
-        };
-        kind.because(text).context("PromQL warning")
+        WarningKind::Downsampled.because(text).context("PromQL warning")
     }
 }

@@ -7,7 +7,7 @@
 use crate::downsampled::ReadChunks;
 use model::{
     sample::{HistogramSample, SampleBuffer, is_stale},
-    select::{Chunk, Hints, Samples, SelectError},
+    select::{Chunk, Hints, Reading, Samples, SelectError},
     time::{TimeRange, Timestamp},
 };
 use storage::chunk::ChunkSamples;
@@ -15,12 +15,14 @@ use storage::chunk::ChunkSamples;
 /// The penalty of the replica that was not chosen first, before the scrape interval is known.
 const FIRST_PENALTY_MS: i64 = 5000;
 
-/// The functions for which counters are adjusted so that a switch of replica is not seen as a reset.
-const COUNTER_FUNCTIONS: [&str; 4] = ["increase", "rate", "irate", "resets"];
-
 /// Returns whether the counters of a selector inside `function` are adjusted.
-pub(crate) fn adjusts_counters(function: &str) -> bool {
-    COUNTER_FUNCTIONS.contains(&function)
+pub(super) fn adjusts_counters(function: &str) -> bool {
+    Reading::of(function) == Reading::Counter
+}
+
+/// Merges replicas for the compactor.
+pub fn by_penalty(replicas: Vec<Box<dyn Samples>>) -> Box<dyn Samples> {
+    Box::new(PenaltySamples::new(replicas, false, 0))
 }
 
 /// The replicas of a series, deduplicated by Thanos's penalty algorithm.
@@ -111,7 +113,12 @@ impl Samples for PenaltySamples {
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
-        super::all_chunks(&self.replicas)
+        let mut chunks = Vec::new();
+        for replica in &self.replicas {
+            chunks.extend(replica.chunks()?);
+        }
+        chunks.sort_by_key(|chunk| (chunk.min_time, chunk.max_time));
+        Ok(chunks)
     }
 
     fn held_bytes(&self) -> usize {
@@ -137,6 +144,7 @@ fn in_order(samples: SampleBuffer) -> Vec<Sample> {
         values,
         starts,
         histograms,
+        ..
     } = samples;
     let floats = timestamps.into_iter().zip(values).enumerate();
     let floats = floats.map(|(index, (at, value))| Sample {

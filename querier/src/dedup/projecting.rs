@@ -2,8 +2,8 @@
 
 use super::{
     flaw::{Flaw, Flaws},
-    gap_fill::join_replicas,
-    penalty::{PenaltySamples, adjusts_counters},
+    join_replicas,
+    penalty::PenaltySamples,
 };
 use crate::{
     downsampled::{OnUse, Replicas, Usage, project, shows_peaks_of_newest, tolerates_averages},
@@ -24,7 +24,7 @@ use std::sync::{
 };
 use storage::downsample::Projection;
 
-/// How one query reads downsampled data, and what it has encountered so far in that data and in HA replicas.
+/// How one query reads downsampled data, and what it has encountered so far in that data.
 pub(crate) struct Downsampling {
     pub(crate) resolution: Resolution,
     lookback_ms: i64,
@@ -34,7 +34,7 @@ pub(crate) struct Downsampling {
     fallback_ms: AtomicI64,
     /// Whether a function's result from such data is only a rough estimate.
     is_rough: AtomicBool,
-    flaws: Arc<Flaws>,
+    flaws: Flaws,
 }
 
 /// If a range has fewer downsampled windows than this, the window at its edge can change a result by more than 2 %.
@@ -57,7 +57,7 @@ impl Downsampling {
             uses_starts,
             fallback_ms: AtomicI64::new(0),
             is_rough: AtomicBool::new(false),
-            flaws: Arc::default(),
+            flaws: Flaws::default(),
         })
     }
 
@@ -95,9 +95,6 @@ impl Downsampling {
         if lacks_samples && parse().is_some_and(|expr| shows_peaks_of_newest(&expr)) {
             flaws.insert(Flaw::Subquery);
         }
-        if flaws.contains(&Flaw::ReplicaInSubquery) && parse().is_some_and(|expr| !has_counter_subquery(&expr)) {
-            flaws.remove(&Flaw::ReplicaInSubquery);
-        }
         match flaws.iter().find_map(Flaw::refusal) {
             Some(refusal) if !accepts_guesses => Err(refusal),
             _ => Ok(flaws.iter().map(Flaw::warning).collect()),
@@ -133,7 +130,7 @@ impl Downsampling {
         dedup: Dedup,
         (hints, range): (&Hints, TimeRange),
     ) -> Box<dyn Samples> {
-        let join = |replicas| join_replicas(replicas, dedup, hints, Some(&self.flaws));
+        let join = |replicas| join_replicas(replicas, dedup, (hints, range));
         if replicas.iter().all(|replica| replica.resolution() == 0) {
             return join(replicas);
         }
@@ -161,7 +158,6 @@ impl Downsampling {
             let flaws = [
                 (usage.is_uncertain && needs_sums).then_some(Flaw::Overlap),
                 (usage.resolution > 0 && needs_starts).then_some(Flaw::NoStarts),
-                usage.has_uncertain_switch.then_some(Flaw::ReplicaGap),
                 usage.lacks_samples.then(|| Flaw::NoSamples(function.clone())),
                 (subquery_resolution.is_some_and(|coarsest| usage.resolution > coarsest)).then_some(Flaw::Subquery),
             ];
@@ -179,18 +175,6 @@ impl Downsampling {
     }
 }
 
-/// Returns whether `expr` applies a counter function, such as `rate`, to a subquery.
-fn has_counter_subquery(expr: &Expr) -> bool {
-    let is_subquery = |arg: &Expr| matches!(arg.unwrap_parens(), Expr::Subquery(_));
-    let mut found = false;
-    expr.walk(&mut |node| {
-        if let Expr::Call(call) = node {
-            found |= adjusts_counters(call.function.as_str()) && call.args.iter().any(is_subquery);
-        }
-    });
-    found
-}
-
 impl Estimates for Downsampling {
     fn settings(&self) -> Bytes {
         let mut message = Downsampled::default();
@@ -202,7 +186,7 @@ impl Estimates for Downsampling {
         let message = decode::<Downsampled>(encountered)?;
         self.fallback_ms.fetch_max(message.fallback_ms, Ordering::Relaxed);
         self.is_rough.fetch_or(message.is_rough, Ordering::Relaxed);
-        self.flaws.lock().extend(message.flaws.into_iter().map(Flaw::named));
+        self.flaws.lock().extend(message.flaws.into_iter().filter_map(Flaw::named));
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use super::{
 };
 use model::{
     quota::{Hold, Refusal},
-    sample::SampleBuffer,
+    sample::{SampleBuffer, Seams},
     select::{WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
 };
@@ -37,6 +37,8 @@ pub(super) struct NarrowReader {
     changes: Vec<usize>,
     /// The indexes of the downsampled windows in which the series begins or ends, if the function depends on that.
     edges: Vec<usize>,
+    /// The switches between HA replicas.
+    seams: Option<Box<Seams>>,
     selector: Selector,
     /// Called if the function needs values that the raw samples had, but that the windows in a range do not keep.
     on_lacking: Box<dyn Fn()>,
@@ -95,6 +97,7 @@ impl NarrowReader {
         let mut reader = Self {
             changes: changes.collect(),
             edges: Vec::new(),
+            seams: samples.seams,
             points,
             selector,
             on_lacking,
@@ -234,6 +237,7 @@ impl NarrowReader {
             .changes
             .get(self.changes.partition_point(|change| *change <= first));
         let end = change.copied().into_iter().chain(edge).min();
+        out.seams.clone_from(&self.seams);
         for point in self.points[..end.unwrap_or(self.points.len())].iter().skip(first) {
             point.value.clone().push(point.at, out);
         }

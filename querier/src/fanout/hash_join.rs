@@ -42,7 +42,7 @@ impl TenantFanout {
         let Some(mut calls) = (0..self.selects.len()).map(call).collect::<Option<Vec<_>>>() else {
             return merge().await;
         };
-        let (mut failures, mut sources) = (self.failures(request.range)?, Vec::new());
+        let (mut failures, mut sources) = (self.failures(request.needed())?, Vec::new());
         let others = join_all(calls.split_off(1)).await;
         // Often only the first source has series, because recent samples are not in the bucket yet. No join is needed
         // then.

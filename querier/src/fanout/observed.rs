@@ -149,7 +149,7 @@ impl Trace {
         let mut report = ReadReport {
             selector: selectors_to_query(std::slice::from_ref(&request.matchers)),
             tenant: tenant.clone(),
-            range: request.range,
+            range: request.needed(),
             resolution: resolution.for_selector(&request.hints),
             plans: Vec::new(),
             obstacles: Vec::new(),

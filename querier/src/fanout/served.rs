@@ -28,7 +28,7 @@ impl DistributedSource for TenantFanout {
 
 impl TenantFanout {
     async fn local_catalog(&self, request: &SelectRequest) -> Result<Option<Catalog>, SelectError> {
-        self.failures(request.range)?;
+        self.failures(request.needed())?;
         if !self.topology.is_local() {
             return Ok(None);
         }
@@ -43,7 +43,7 @@ impl TenantFanout {
         }
         // Return the warnings with the list of blocks. If that list is empty, the querier makes no further request that
         // could carry them.
-        all.warnings.extend(self.failures(request.range)?.warnings());
+        all.warnings.extend(self.failures(request.needed())?.warnings());
         Ok(Some(all))
     }
 
@@ -54,7 +54,7 @@ impl TenantFanout {
         request: SelectRequest,
         key: u64,
     ) -> Result<Box<dyn IdentifiedSet>, SelectError> {
-        let warnings = self.failures(request.range)?.warnings();
+        let warnings = self.failures(request.needed())?.warnings();
         let mut sets = Vec::new();
         for select in self.selects.iter() {
             sets.push(select_identified(&**select, &request, key).await?);

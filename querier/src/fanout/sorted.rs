@@ -50,7 +50,7 @@ impl TenantFanout {
 
     /// Merges all matching series of every source, without dividing blocks among the sources.
     pub(super) async fn merge_everything(&self, request: &SelectRequest) -> Opened {
-        let failures = self.failures_of(&request.matchers, request.range)?;
+        let failures = self.failures_of(&request.matchers, request.needed())?;
         let everything = Assignment::everything(&self.topology);
         // Only the full merge applies the rule that a store gateway has no vote if a receiver has a copy.
         if self.topology.can_join(request) && !everything.inputs.iter().any(|input| input.is_share) {
@@ -67,7 +67,7 @@ impl TenantFanout {
         // Repeat in sorted order, because the caller relies on the order and a limit counts the series it has already
         // received.
         let request = &sorted(request);
-        let mut failures = self.failures_of(&request.matchers, request.range)?;
+        let mut failures = self.failures_of(&request.matchers, request.needed())?;
         if let Ok((catalogs, _)) = self.fetch_catalogs(request, None, false, &mut failures).await
             && failures.left_out().next().is_some()
             && let Ok(ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment)) =

@@ -333,6 +333,11 @@ pub(super) struct Local<'a> {
 }
 
 impl Local<'_> {
+    /// The time range of the samples on which the evaluations in `steps` depend.
+    fn data(&self, steps: TimeRange) -> TimeRange {
+        self.reach.data(steps).widened(self.evaluation.read_options.margin_ms())
+    }
+
     /// Requests the current data versions from all processes, and adds each process's fingerprint to `continuity`.
     async fn gather(&self, steps: &[TimeRange], continuity: &mut u64) -> Versions {
         let Evaluation {
@@ -342,7 +347,7 @@ impl Local<'_> {
         if clock.monotonic() < *querier.versions_retry_at.lock() {
             return Versions::Unavailable;
         }
-        let ranges = steps.iter().map(|steps| self.reach.data(*steps));
+        let ranges = steps.iter().map(|steps| self.data(*steps));
         let tenants = api_request.tenants.sources();
         let request = DataVersions {
             tenants: tenants.iter().map(ToString::to_string).collect(),
@@ -406,7 +411,7 @@ impl Backend for Local<'_> {
 
     async fn versions(&self, steps: &[TimeRange]) -> Versions {
         if let Some((first, last)) = steps.first().zip(steps.last()) {
-            let range = self.reach.data(TimeRange::new(first.min, last.max));
+            let range = self.data(TimeRange::new(first.min, last.max));
             self.evaluation.querier.cluster.refresh_scopes(range).await;
         }
         let mut continuity = 0;

@@ -26,7 +26,7 @@ use model::{
     matcher::Matcher,
     quota::{self, Hold},
     sample::SampleBuffer,
-    select::{Account, Chunk, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{Account, Chunk, Reading, Select, SelectError, SelectRequest, Series, SeriesSet},
     time::TimeRange,
 };
 use promql::engine::{Claim, QueryError};
@@ -186,8 +186,7 @@ fn unreadable(what: impl Display) -> ApiError {
     ApiError::bad_data(format!("read request: {what}"))
 }
 
-/// Converts a remote read query to a select request. Hints may narrow the time range; the other hints are useless when
-/// every sample is returned.
+/// Converts a remote read query to a select request. Hints may narrow the time range, and name a counter function.
 fn select_request(query: &Query, account: Arc<dyn Account>) -> ApiResult<SelectRequest> {
     let compile = |matcher: &proto::remote_read::LabelMatcher| {
         Matcher::new(matcher.op, &matcher.name, &matcher.value).map_err(|error| match error.kind().is_memory() {
@@ -204,10 +203,14 @@ fn select_request(query: &Query, account: Arc<dyn Account>) -> ApiResult<SelectR
         Some(needed) if needed != TimeRange::new(0, 0) && !needed.is_empty() => query.range.intersect(needed),
         _ => query.range,
     };
-    Ok(SelectRequest {
-        account: Some(account),
-        ..SelectRequest::new(matchers, range)
-    })
+    let mut request = SelectRequest::new(matchers, range);
+    request.account = Some(account);
+    request.hints.reading = match query.hints.as_ref().map(|hints| (&*hints.function, hints.range_ms)) {
+        Some(("rate" | "increase", 1..)) => Reading::ExportedCounter,
+        Some((function, _)) => Reading::of(function),
+        None => Reading::Values,
+    };
+    Ok(request)
 }
 
 // --- Samples ----------------------------------------------------------------------------------------------------------
@@ -291,7 +294,9 @@ fn encode_batch(
         if added > room {
             return Ok(None);
         }
-        encoder.series(&series.labels, &buffer);
+        if !buffer.is_empty() {
+ encoder.series(&series.labels, &buffer);
+}
         // Claim twice the size: the encoding is copied when its result ends, and again when it is compressed.
         claim.set(2 * encoder.held_bytes()).map_err(no_room)?;
     }

@@ -34,7 +34,7 @@ pub(super) fn downsampled_span(series: &Series, range: TimeRange) -> SelectResul
 /// Returns the time from the first to the last selected sample that exists only in downsampled form. `finest` must fall
 /// back to downsampled data.
 pub async fn omitted(finest: &dyn Select, request: SelectRequest) -> SelectResult<Option<TimeRange>> {
-    let (range, mut all) = (request.range, None);
+    let (range, mut all) = (request.needed(), None);
     let mut set = finest.select(request).await?;
     while let Some(batch) = set.next().await {
         for series in batch? {
@@ -64,7 +64,7 @@ impl Layer for Reporting {
 
     async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
         let old = TimeRange::new(Timestamp::MIN, self.now.saturating_sub(NEVER_DOWNSAMPLED_MS));
-        let old = request.range.intersect(old);
+        let old = request.needed().intersect(old);
         if old.is_empty() {
             return self.raw.select(request).await;
         }

@@ -1,15 +1,15 @@
 //! Merges local input blocks into one new local block, series by series, and verifies the result.
 
 use super::{
-    edges::Edges,
     error::CompactError,
     extras,
     fill::Mending,
     input::{Input, LocalBlock, View},
     replicas::{ReplicaHistory, are_distinct_series},
     revision::{is_manual_revision, is_revision},
-    series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw, treats_counters},
-    settings::Deduplication,
+    series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw},
+    settings::{Deduplication, Reduction, ReplicaMerge},
+    thinning::{Thinning, with_replica},
 };
 use crate::{
     block::{BlockFormat, BlockMeta, BlockWriter},
@@ -19,7 +19,7 @@ use crate::{
     index::ChunkRef,
     merge::SeriesMerge,
 };
-use model::{env::Fs, label::Labels, select::Chunk, time::TimeRange};
+use model::{env::Fs, label::Labels, select::{Chunk, replicas::kept_value}, time::TimeRange};
 use std::{
     borrow::Cow,
     collections::BTreeSet,
@@ -66,7 +66,6 @@ pub(super) struct Build {
     pub(super) shard_series: usize,
     pub(super) share: Share,
     pub(super) deduplication: Option<Deduplication>,
-    pub(super) edges: Edges,
     pub(super) relabel: Option<Relabel>,
     /// If set, damaged series and chunks are left out instead of causing an error.
     pub(super) mending: Option<Arc<tracing_mutex::parkinglot::Mutex<Mending>>>,
@@ -102,9 +101,6 @@ impl Inexact {
     }
 }
 
-/// The replica that an earlier merge of an input preferred.
-type Base = Option<Arc<[String]>>;
-
 /// The ids of the series of an input that are still to be read.
 type Ids = std::vec::IntoIter<u32>;
 
@@ -112,27 +108,16 @@ impl Build {
     /// Writes the block. Returns its `meta.json`, or `None` if no sample is left.
     pub(super) fn run(&self) -> Result<Option<BlockMeta>, CompactError> {
         let mut history = ReplicaHistory::of(&self.meta);
-        for block in &self.inputs {
-            history.extend(ReplicaHistory::of(&block.meta));
-            let external = self
-                .replica_labels()
-                .iter()
-                .filter(|name| block.visible.get(name).is_some());
-            history.external.extend(external.cloned());
+        (self.inputs.iter()).for_each(|block| history.extend(ReplicaHistory::of(&block.meta)));
+        let inherited = history.external.clone();
+        let is_external = |name: &&String| self.inputs.iter().any(|block| block.visible.get(name).is_some());
+        history.external.extend(self.replica_labels().iter().filter(is_external).cloned());
+        let mut attempt = Attempt { build: self, history, thinning: None };
+        if self.thins() {
+            attempt.thinning = Some(attempt.repeat(Attempt::survey)?);
+            attempt.history.external = inherited;
         }
-        let written = loop {
-            let mut learned = ReplicaHistory::default();
-            let attempt = Attempt { build: self, history };
-            let written = attempt.write(&mut learned)?;
-            if learned == ReplicaHistory::default() {
-                break written;
-            }
-            if !learned.distinct_metrics.is_empty() {
-                tracing::warn!(metrics = ?learned.distinct_metrics, "series that differ in a replica label are not HA replicas, and keep the label");
-            }
-            history = attempt.history;
-            history.extend(learned);
-        };
+        let written = attempt.repeat(Attempt::write)?;
         if let Some(meta) = &written {
             let verified = self.verify(meta);
             verified.map_err(|error| match error {
@@ -161,13 +146,28 @@ impl Build {
     fn replica_labels(&self) -> &[String] {
         self.deduplication.as_ref().map_or(&[], |pairs| &pairs.labels)
     }
+
+    fn thins(&self) -> bool {
+        (self.deduplication.as_ref()).is_some_and(|pairs| matches!(pairs.reduction, Reduction::Thin))
+    }
+
+    fn replica_merge(&self) -> Option<ReplicaMerge> {
+        match self.deduplication.as_ref()?.reduction {
+            Reduction::Thin => None,
+            Reduction::Merge(merge) => Some(merge),
+        }
+    }
 }
 
-/// One attempt to write the new block from the inputs. It is repeated if it discovers metrics whose series are not HA
-/// replicas, or whose replicas' counters differ by an offset.
+/// The names of metrics whose series differ in a replica label, but are not HA replicas.
+type Distinct = BTreeSet<String>;
+
+/// One pass over the series of the inputs.
 struct Attempt<'a> {
     build: &'a Build,
     history: ReplicaHistory,
+    /// If set, series keep their replica labels. Otherwise the replicas of a series are read together.
+    thinning: Option<Thinning>,
 }
 
 impl std::ops::Deref for Attempt<'_> {
@@ -179,32 +179,48 @@ impl std::ops::Deref for Attempt<'_> {
 }
 
 impl Attempt<'_> {
-    /// Builds the new block's `meta.json`. Also returns, for each input, the replica that an earlier merge preferred.
-    fn describe(&self, inputs: &[Input<'_>]) -> Result<(BlockMeta, Vec<Base>), CompactError> {
-        if self.is_conversion {
-            return Ok((self.meta.clone(), vec![None; inputs.len()]));
+    /// Runs `pass` until it finds no more metrics whose series are not HA replicas.
+    fn repeat<T>(&mut self, pass: fn(&Self, &mut Distinct) -> Result<T, CompactError>) -> Result<T, CompactError> {
+        loop {
+            let mut metrics = Distinct::new();
+            let result = pass(self, &mut metrics)?;
+            if metrics.is_empty() {
+                return Ok(result);
+            }
+            tracing::warn!(?metrics, "series that differ in a replica label are not HA replicas, and keep the label");
+            self.history.distinct_metrics.append(&mut metrics);
         }
-        let (mut meta, mut history, mut bases) = (self.meta.clone(), self.history.clone(), Vec::new());
+    }
+
+    /// The replica labels that this pass removes.
+    fn removed_labels(&self) -> &[String] {
+        if self.thinning.is_some() { &[] } else { self.replica_labels() }
+    }
+
+    /// Builds the new block's `meta.json`.
+    fn describe(&self, inputs: &[Input<'_>]) -> Result<BlockMeta, CompactError> {
+        let (mut meta, mut history) = (self.meta.clone(), self.history.clone());
+        if self.is_conversion {
+            return Ok(meta);
+        }
         for input in inputs {
             let first = |name: &String| match history.external.contains(name) {
                 true => Ok(self.external_value(input.block, name).unwrap_or("").to_owned()),
                 false => input.first_value(name).map(Option::unwrap_or_default),
             };
-            let preferred = self.replica_labels().iter().map(first).collect::<Result<Vec<_>, _>>()?;
+            let preferred = self.removed_labels().iter().map(first).collect::<Result<Vec<_>, _>>()?;
             if preferred.iter().any(|value| !value.is_empty()) {
                 history.extend(ReplicaHistory {
                     preferred,
                     ..ReplicaHistory::default()
                 });
             }
-            let earlier = ReplicaHistory::of(&input.block.meta).preferred;
-            bases.push((!earlier.is_empty()).then(|| earlier.into()));
         }
         history.store(&mut meta);
         let metas = Vec::from_iter(self.inputs.iter().map(|block| &block.meta));
         Backfill::record(&metas, &mut meta, is_revision);
         record_gaps(&metas, &mut meta);
-        Ok((meta, bases))
+        Ok(meta)
     }
 
     /// Returns the block's value of the replica label `name`, if that is an external label.
@@ -217,23 +233,34 @@ impl Attempt<'_> {
         thanos.labels.get(name).map(String::as_str)
     }
 
-    /// Writes the block. Adds to `learned` any metrics whose series turn out not to be HA replicas, or whose replicas'
-    /// counters differ by an offset. If it adds any, the caller must write the block again.
-    fn write(&self, learned: &mut ReplicaHistory) -> Result<Option<BlockMeta>, CompactError> {
-        let inputs = self.inputs.iter().map(|block| Input::open(&*self.fs, block));
-        let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
+    fn open(&self) -> Result<Vec<Input<'_>>, CompactError> {
+        self.inputs.iter().map(|block| Input::open(&*self.fs, block)).collect()
+    }
+
+    /// Finds the samples to drop. Downsampled blocks are not thinned.
+    fn survey(&self, distinct: &mut Distinct) -> Result<Thinning, CompactError> {
+        let mut thinning = Thinning::default();
+        if self.meta.resolution() == 0 {
+            let inputs = self.open()?;
+            let ids = inputs.iter().map(|input| self.prepare(input, &mut BTreeSet::new()));
+            self.for_each_series(&inputs, ids.collect::<Result<_, _>>()?, distinct, |labels, parts| {
+                let added = thinning.add(parts, self.meta.range());
+                added.map_err(|reason| self.blame(labels, parts, CompactError::Verification(reason)))
+            })?;
+        }
+        Ok(thinning)
+    }
+
+    /// Writes the block, unless it finds `distinct` metrics.
+    fn write(&self, distinct: &mut Distinct) -> Result<Option<BlockMeta>, CompactError> {
+        let inputs = self.open()?;
         let mut symbols = BTreeSet::new();
         let ids = inputs.iter().map(|input| self.prepare(input, &mut symbols));
         let mut ids = ids.collect::<Result<Vec<Ids>, _>>()?;
         if let Share::Portion(portion, count) = self.share {
             keep_portion(&inputs, &mut ids, portion, count)?;
         }
-        let (meta, bases) = self.describe(&inputs)?;
-        let preferred = ReplicaHistory::of(&meta).preferred;
-        let shifts_counters = self
-            .deduplication
-            .as_ref()
-            .is_some_and(|pairs| treats_counters(pairs.merge));
+        let meta = self.describe(&inputs)?;
         let mut writer = match meta.format() {
             BlockFormat::Thanos => BlockWriter::create(Arc::clone(&self.fs), &self.dir, meta, symbols)?,
             BlockFormat::Columnar => BlockWriter::columnar(Arc::clone(&self.fs), &self.dir, meta, self.shard_series)?,
@@ -244,13 +271,46 @@ impl Attempt<'_> {
                 .try_for_each(|portion| writer.adopt(&portion.dir, &portion.meta))?;
         }
         let relations = Relations {
-            may_repeat: self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap(),
+            may_repeat: self.may_repeat(),
             related: self.related_inputs(),
             containing: self.containing_inputs(),
             has_backfill: self.overlaps_backfill(),
         };
         let mut inexact = Inexact::default();
-        let mut merge: Option<SeriesMerge<Entry>> = None;
+        self.for_each_series(&inputs, ids, distinct, |labels, parts| {
+            if let Some(mending) = &self.mending {
+                let filled = mending.lock().fill(parts, self.meta.resolution());
+                filled.map_err(|error| CompactError::Verification(format!("series {labels}: {error}")))?;
+            }
+            let merged = self.merge(parts, &relations);
+            let merged = merged.map_err(|reason| self.blame(labels, parts, CompactError::Verification(reason)))?;
+            inexact.add(labels, &merged);
+            let added = writer.add_series(labels, &merged.chunks);
+            added.map(drop).map_err(|error| self.blame(labels, parts, error.into()))
+        })?;
+        if !distinct.is_empty() {
+            return Ok(None);
+        }
+        if !matches!(self.share, Share::Portion(..)) {
+            self.carry_extras(&mut writer)?;
+        }
+        Ok(writer.finish()?.inspect(|meta| inexact.log(meta.ulid)))
+    }
+
+    /// Whether two parts of a series can contain the same sample.
+    fn may_repeat(&self) -> bool {
+        self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap()
+    }
+
+    /// Calls `visit` with the parts of each series. Once it has found `distinct` metrics, it only looks for more.
+    fn for_each_series(
+        &self,
+        inputs: &[Input<'_>],
+        mut ids: Vec<Ids>,
+        distinct: &mut Distinct,
+        mut visit: impl FnMut(&Labels, &mut Vec<Part>) -> Result<(), CompactError>,
+    ) -> Result<(), CompactError> {
+        let (mut merge, may_repeat): (Option<SeriesMerge<Entry>>, _) = (None, self.may_repeat());
         loop {
             self.check_cancelled()?;
             let entries = inputs.iter().map(Input::map_entries).collect::<Result<Vec<_>, _>>()?;
@@ -265,19 +325,13 @@ impl Attempt<'_> {
                 let advance =
                     |input: usize, last: &Labels| self.next(input, &views[input], &mut ids[input], Some(last));
                 let Some((labels, entries)) = merge.next(advance)? else {
-                    let is_final = *learned == ReplicaHistory::default();
-                    if is_final && !matches!(self.share, Share::Portion(..)) {
-                        self.carry_extras(&mut writer)?;
-                    }
-                    let written = if is_final { writer.finish()? } else { None };
-                    return Ok(written.inspect(|meta| inexact.log(meta.ulid)));
+                    return Ok(());
                 };
                 let mut parts = Vec::with_capacity(entries.len());
-                let may_overlap = self.deduplication.is_some() || (relations.may_repeat && entries.len() > 1);
+                let may_overlap = !self.removed_labels().is_empty() || (may_repeat && entries.len() > 1);
                 for entry in entries {
                     let view = &mut views[entry.input];
-                    let base = bases[entry.input].clone();
-                    let mut part = self.read_part(entry, base, view, &mut bytes)?;
+                    let mut part = self.read_part(entry, view, &mut bytes)?;
                     if may_overlap && view.input.block.meta.format() == BlockFormat::Columnar {
                         // Overlaps are resolved chunk by chunk, with the same result in either format.
                         part.chunks =
@@ -285,30 +339,12 @@ impl Attempt<'_> {
                     }
                     parts.push(part);
                 }
-                if self.deduplication.is_some() && self.has_distinct_series(&parts) {
-                    learned.distinct_metrics.insert(labels.metric_name().to_owned());
+                if self.has_distinct_series(&parts) {
+                    distinct.insert(labels.metric_name().to_owned());
                 }
-                if !learned.distinct_metrics.is_empty() {
-                    continue;
+                if distinct.is_empty() {
+                    visit(&labels, &mut parts)?;
                 }
-                if let Some(mending) = &self.mending {
-                    let filled = mending.lock().fill(&mut parts, self.meta.resolution());
-                    filled.map_err(|error| CompactError::Verification(format!("series {labels}: {error}")))?;
-                }
-                let merged = self.merge(&labels, &parts, &relations);
-                let merged =
-                    merged.map_err(|reason| self.blame(&labels, &parts, CompactError::Verification(reason)))?;
-                inexact.add(&labels, &merged);
-                if shifts_counters && self.history.different_bases.contains(labels.metric_name()) {
-                    if let Some(part) = self.edges.false_step(&parts, &preferred) {
-                        let (ulid, series) = (self.inputs[part.input].meta.ulid, labels.to_string());
-                        return Err(CompactError::FalseStep { ulid, series });
-                    }
-                } else if merged.bases_differ {
-                    learned.different_bases.insert(labels.metric_name().to_owned());
-                }
-                let added = writer.add_series(&labels, &merged.chunks);
-                added.map_err(|error| self.blame(&labels, &parts, error.into()))?;
             }
         }
     }
@@ -316,13 +352,14 @@ impl Attempt<'_> {
     /// Whether two of `parts` differ only in a replica label of their series, but are not HA replicas of each other.
     fn has_distinct_series(&self, parts: &[Part]) -> bool {
         // Receivers can put such series into different blocks. A part from an earlier merge no longer has the label.
+        let is_merged = |part: &Part| !ReplicaHistory::of(&self.inputs[part.input].meta).preferred.is_empty();
         let is_split = |a: &Part, b: &Part| {
             let names = self.replica_labels().iter().zip(a.replica.iter().zip(&b.replica));
             let mut differing = names.filter(|(_, (one, other))| one != other);
             differing.all(|(name, _)| !self.history.external.contains(name))
                 && [a, b]
                     .iter()
-                    .all(|part| part.base.is_none() || part.replica.iter().any(|value| !value.is_empty()))
+                    .all(|part| part.replica.iter().any(|value| !value.is_empty()) || !is_merged(part))
                 && !parts.iter().any(|own| own.input == a.input && own.replica == b.replica)
         };
         parts.iter().enumerate().any(|(index, a)| {
@@ -333,19 +370,27 @@ impl Attempt<'_> {
     }
 
     fn carry_extras(&self, writer: &mut BlockWriter) -> Result<(), CompactError> {
-        let rename = |labels: &Labels| self.renamed(labels.clone());
+        let rename = |block: &LocalBlock, labels: &Labels| self.renamed(block, labels.clone());
         let inputs = (&self.inputs[..], self.mending.is_some());
         extras::carry(&*self.fs, inputs, rename, || self.check_cancelled(), writer)
     }
 
     fn is_replica_label(&self, labels: &Labels, name: &str) -> bool {
-        self.replica_labels().iter().any(|replica| replica == name) && self.history.is_replica_label(labels, name)
+        self.removed_labels().iter().any(|replica| replica == name) && self.history.is_replica_label(labels, name)
     }
 
     /// The labels of a series in the result; `None` if relabelling drops it.
-    fn renamed(&self, mut labels: Labels) -> Option<Labels> {
-        if !self.replica_labels().is_empty() {
-            labels = labels.without(|name| self.is_replica_label(&labels, name));
+    fn renamed(&self, block: &LocalBlock, mut labels: Labels) -> Option<Labels> {
+        if self.thinning.is_some() {
+            labels = with_replica(labels, &block.visible, self.replica_labels());
+        } else if !self.replica_labels().is_empty() {
+            // Queries keep the shards of the Prometheus Operator apart, so one must not be thinned for another.
+            let shard = self.replica_labels().iter().filter(|_| self.thins()).find_map(|name| {
+                let value = block.visible.get(name).or(labels.get(name))?;
+                Some((name, kept_value(name, value)?))
+            });
+            let shared = labels.without(|name| self.is_replica_label(&labels, name));
+            labels = shard.into_iter().fold(shared, |shared, (name, value)| shared.with(name, value));
         }
         match &self.relabel {
             Some(relabel) => relabel(&labels).filter(|labels| !labels.is_empty()),
@@ -409,12 +454,10 @@ impl Attempt<'_> {
             .readable_ids(|error| self.tolerate::<()>(input, None, Err(error)).map(drop))?
             .into_iter();
         let mut sorts = self.relabel.is_some() || self.mending.is_some() || !input.are_in_order(ids.as_slice())?;
-        for name in self
-            .replica_labels()
-            .iter()
-            .filter(|name| !self.history.external.contains(*name))
-        {
-            sorts = sorts || input.first_value(name)?.is_some();
+        for name in self.replica_labels() {
+            let is_removed = self.thinning.is_none() && !self.history.external.contains(name);
+            let is_added = self.thins() && input.block.visible.get(name).is_some();
+            sorts = sorts || is_added || (is_removed && input.first_value(name)?.is_some());
         }
         if !sorts && self.meta.format() == BlockFormat::Columnar {
             return Ok(ids);
@@ -490,8 +533,8 @@ impl Attempt<'_> {
             let own = || labels.get(name).filter(|_| self.is_replica_label(&labels, name));
             self.external_value(block, name).or_else(own).unwrap_or("").to_owned()
         };
-        let replica: Vec<String> = self.replica_labels().iter().map(value).collect();
-        let labels = self.renamed(labels).filter(|_| !chunks.is_empty());
+        let replica: Vec<String> = self.removed_labels().iter().map(value).collect();
+        let labels = self.renamed(block, labels).filter(|_| !chunks.is_empty());
         let entry = Entry {
             input,
             id,
@@ -502,13 +545,10 @@ impl Attempt<'_> {
         Ok(labels.map(|labels| (labels, entry)))
     }
 
-    fn read_part(
-        &self,
-        entry: Entry,
-        base: Base,
-        view: &mut View<'_>,
-        bytes: &mut usize,
-    ) -> Result<Part, CompactError> {
+    fn read_part(&self, mut entry: Entry, view: &mut View<'_>, bytes: &mut usize) -> Result<Part, CompactError> {
+        if let Some(thinning) = &self.thinning {
+ thinning.apply((entry.input, entry.id), &mut entry.removed);
+}
         let mut chunks = Vec::with_capacity(entry.chunks.len());
         *bytes += ENTRY_BYTES;
         // Downsampling reads columns of aggregates, but merging does not.
@@ -533,7 +573,7 @@ impl Attempt<'_> {
         Ok(Part {
             input: entry.input,
             replica: entry.replica,
-            base,
+            id: entry.id,
             chunks,
         })
     }
@@ -554,14 +594,10 @@ impl Attempt<'_> {
         }
     }
 
-    fn merge(&self, labels: &Labels, parts: &[Part], relations: &Relations) -> Result<Merged, String> {
+    fn merge(&self, parts: &[Part], relations: &Relations) -> Result<Merged, String> {
         let (from, to) = (self.inputs[0].meta.resolution(), self.meta.resolution());
         let mut merged = match from {
-            0 => merge_raw(
-                labels.metric_name(),
-                parts,
-                self.deduplication.as_ref().map(|pairs| pairs.merge),
-            )?,
+            0 => merge_raw(parts, self.replica_merge())?,
             _ => merge_aggregates(parts, from, relations)?,
         };
         if to > from {

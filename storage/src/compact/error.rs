@@ -29,14 +29,6 @@ pub enum CompactError {
         /// Available bytes.
         free: u64,
     },
-    /// Merging a block with its HA replicas would leave a false reset or jump in a counter.
-    #[error("block {ulid} stays apart from its HA replicas: merged, {series} would jump at an end of the block")]
-    FalseStep {
-        /// The block's ID.
-        ulid: Ulid,
-        /// The labels of the first such counter.
-        series: String,
-    },
     /// A repair or restore would make things worse, and has changed nothing.
     #[error("{0}")]
     Refused(String),

@@ -72,7 +72,7 @@ impl<'a> File<'a> {
 pub(super) fn carry(
     fs: &dyn Fs,
     (inputs, salvage): (&[LocalBlock], bool),
-    rename: impl Fn(&Labels) -> Option<Labels>,
+    rename: impl Fn(&LocalBlock, &Labels) -> Option<Labels>,
     check_cancelled: impl Fn() -> Result<(), CompactError>,
     writer: &mut BlockWriter,
 ) -> Result<(), CompactError> {
@@ -97,7 +97,7 @@ pub(super) fn carry(
                 let mut read = File::new(fs, block, EXEMPLARS_FILE, salvage).exemplars(page)?;
                 extras::remove_exemplars(&mut read, |labels| block.filter.intervals(labels));
                 let renamed = |series: ExemplarSeries| {
-                    let labels = rename(&series.labels).filter(|labels| labels.stable_hash() % passes == pass)?;
+                    let labels = rename(block, &series.labels).filter(|labels| labels.stable_hash() % passes == pass)?;
                     Some(ExemplarSeries { labels, ..series })
                 };
                 all.extend(read.into_iter().filter_map(renamed));

@@ -8,7 +8,6 @@ use super::{
     build::{Build, Relabel, Share},
     catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Stored, file_problems},
     deletions::awaits_purge,
-    edges::Edges,
     error::CompactError,
     extras,
     input::{Filter, Input, LocalBlock},
@@ -17,7 +16,7 @@ use super::{
     plan::{Candidate, Job, Kind},
     provenance::{Provenance, is_of_thanos},
     reason::{Cause, EMPTIED, EMPTIED_BY_REWRITE, REPLACED_BY, details},
-    replicas::{keep_series_labels, learn_bases},
+    replicas::keep_series_labels,
     retention::digest,
     revision::{add_revision, is_revision},
     settings::{CompactorSettings, Scope},
@@ -283,7 +282,7 @@ impl JobRun<'_> {
         let downloads = self.inputs().into_iter().zip(listings);
         let downloads = downloads.map(|(block, listing)| self.download(block, listing, scratch.dir.join("inputs")));
         let downloads = stream::iter(downloads.collect::<Vec<_>>()).buffered(DOWNLOADS_IN_FLIGHT);
-        let (inputs, mut meta): (Vec<_>, _) = (downloads.try_collect().await?, self.new_meta());
+        let (inputs, meta): (Vec<_>, _) = (downloads.try_collect().await?, self.new_meta());
         if needed > free {
             // The inputs are hard links, so only what remains of them takes space.
             let (fs, blocks) = (Arc::clone(&self.env.fs), inputs.clone());
@@ -294,7 +293,6 @@ impl JobRun<'_> {
                 return Err(CompactError::DiskSpace { needed, free });
             }
         }
-        let edges = self.consult_neighbours(&mut meta);
         Ok(Build {
             is_conversion: self.job.kind == Kind::Convert,
             shard_series: self.shard_series(),
@@ -303,7 +301,6 @@ impl JobRun<'_> {
             dir: scratch.dir.clone(),
             inputs,
             meta,
-            edges,
             deduplication: self
                 .settings
                 .deduplication
@@ -313,29 +310,6 @@ impl JobRun<'_> {
             mending: None,
             cancelled: Arc::clone(&scratch.cancelled),
         })
-    }
-
-    /// Inspects the other raw blocks of the compaction group before HA replicas are merged. Records in `meta` the
-    /// counters that they know to differ by an offset between replicas, and returns which replica the adjacent blocks
-    /// prefer at each end of the new block.
-    fn consult_neighbours(&self, meta: &mut BlockMeta) -> Edges {
-        let labels = self.settings.replica_labels();
-        if labels.is_empty() || self.job.kind != Kind::Merge || meta.resolution() > 0 {
-            return Edges::default();
-        }
-        let stream = self.inputs()[0].stream(labels);
-        let live = self.catalog.live_blocks(self.settings);
-        let is_other = |block: &&LiveBlock<'_, KnownMeta>| {
-            block.meta.resolution() == 0
-                && !self.job.inputs.contains(&block.meta.ulid)
-                && block.stream(labels) == stream
-        };
-        let others = Vec::from_iter(live.values().filter(is_other).map(|block| &**block.meta));
-        learn_bases(meta, &others);
-        let adjacent = others
-            .into_iter()
-            .filter(|other| Partition::of(other).overlaps(&self.job.partition));
-        Edges::of(meta, &Vec::from_iter(adjacent))
     }
 
     /// Lists each block again, and fails if one is gone, marked for deletion or incomplete.
@@ -674,8 +648,7 @@ pub(super) async fn quarantine(
     Ok(())
 }
 
-/// The reasons for [`keep_apart`]. Thanos uses the second too.
-pub(super) const FALSE_STEP_REASON: &str = "ha-counter-bases-differ";
+/// The reason for [`keep_apart`], as in Thanos.
 pub(super) const INDEX_SIZE_REASON: &str = "index-size-exceeding-64gb";
 
 /// Excludes a block from merges. It keeps its labels, and queries deduplicate it.

@@ -6,7 +6,7 @@ use super::{
     clock,
     error::CompactError,
     input::Filter,
-    job::{FALSE_STEP_REASON, INDEX_SIZE_REASON, JobRun, Outcome, keep_apart, quarantine},
+    job::{INDEX_SIZE_REASON, JobRun, Outcome, keep_apart, quarantine},
     lease::Leases,
     metrics::CompactorMetrics,
     plan::{Job, Kind, Obstacle, forecast, plan},
@@ -552,10 +552,6 @@ impl Pass<'_> {
             Err(CompactError::Damaged { ulid, reason }) => {
                 self.quarantine(ulid, &reason).await;
                 "quarantined"
-            }
-            Err(error @ CompactError::FalseStep { ulid, .. }) => {
-                self.keep_apart(ulid, FALSE_STEP_REASON, &error).await;
-                "skipped"
             }
             Err(
                 error @ CompactError::Write(BlockWriteError::Index {

@@ -15,8 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The key under which `ReplicaHistory` is stored in `meta.json`.
 const KEY: &str = "narthex_replicas";
 
-/// Facts about the HA replicas that were merged into a block. Later merges need them, because the replica labels have
-/// been removed.
+/// Facts about the HA replicas that were merged into a block. Later merges need them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ReplicaHistory {
@@ -26,10 +25,7 @@ pub(super) struct ReplicaHistory {
     /// Metrics whose series differ in a replica label, but are not replicas of each other.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) distinct_metrics: BTreeSet<String>,
-    /// Counters whose replicas were seen to differ by an offset.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) different_bases: BTreeSet<String>,
-    /// The replica label values of the preferred replica. Counters are shifted to match that replica.
+    /// The replica label values of the preferred replica, if the merge has removed the labels.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) preferred: Vec<String>,
 }
@@ -50,7 +46,6 @@ impl ReplicaHistory {
     pub(super) fn extend(&mut self, other: Self) {
         self.external.extend(other.external);
         self.distinct_metrics.extend(other.distinct_metrics);
-        self.different_bases.extend(other.different_bases);
         if self.preferred.is_empty() || (!other.preferred.is_empty() && other.preferred < self.preferred) {
             self.preferred = other.preferred;
         }
@@ -68,16 +63,6 @@ impl ReplicaHistory {
 pub(super) fn keep_series_labels(meta: &mut BlockMeta, names: &[String]) {
     let mut history = ReplicaHistory::of(meta);
     history.external.extend(names.iter().cloned());
-    history.store(meta);
-}
-
-/// Copies into `meta` the counters that `others` have recorded as differing by an offset between replicas.
-pub(super) fn learn_bases(meta: &mut BlockMeta, others: &[&BlockInfo]) {
-    let mut history = ReplicaHistory::of(meta);
-    let known = others
-        .iter()
-        .flat_map(|other| ReplicaHistory::of(other).different_bases);
-    history.different_bases.extend(known);
     history.store(meta);
 }
 

@@ -1,9 +1,6 @@
 //! Merges the chunks that several blocks have of one series. Chunks that overlap no other pass through unchanged.
 
-use super::{
-    rebase::{Rebased, rebase, rebase_blocks},
-    settings::ReplicaMerge,
-};
+use super::settings::ReplicaMerge;
 use crate::{
     chunk::{
         ChunkSamples,
@@ -17,26 +14,21 @@ use model::{
     select::{Chunk, Samples},
     time::TimeRange,
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::BTreeSet;
 
 /// The chunks of a series in one input.
 pub(super) struct Part {
     pub(super) input: usize,
+    /// The series ID in that input.
+    pub(super) id: u32,
     /// The values of the replica labels; empty unless HA pairs are merged.
     pub(super) replica: Vec<String>,
-    /// If the input block is itself a merge of HA replicas, the label values of the replica that this merge preferred.
-    pub(super) base: Option<Arc<[String]>>,
     pub(super) chunks: Vec<Chunk>,
 }
 
 /// The chunks of a merged series.
 pub(super) struct Merged {
     pub(super) chunks: Vec<Chunk>,
-    /// Whether the series is a counter whose HA replicas differ by an offset.
-    pub(super) bases_differ: bool,
     /// The first window whose count and sum may be wrong.
     pub(super) uncertain: Option<TimeRange>,
 }
@@ -45,7 +37,6 @@ impl From<Vec<Chunk>> for Merged {
     fn from(chunks: Vec<Chunk>) -> Self {
         Self {
             chunks,
-            bases_differ: false,
             uncertain: None,
         }
     }
@@ -63,70 +54,29 @@ pub(super) struct Relations {
     pub(super) has_backfill: bool,
 }
 
-/// Returns the rank of each part's HA replica, starting at 0. Consecutive blocks that were merged with different
-/// preferred replicas count as different replicas, since their counters may differ by an offset.
-fn rank_replicas(parts: &[Part], is_disjoint: bool) -> Vec<usize> {
-    let has_bases = is_disjoint && parts.iter().all(|part| part.base.is_some());
-    let key = |index: usize| (&parts[index].replica, parts[index].base.as_ref().filter(|_| has_bases));
-    let keys = BTreeSet::from_iter((0..parts.len()).map(key));
-    (0..parts.len()).map(|index| keys.range(..key(index)).count()).collect()
+/// Returns the rank of each part's HA replica, starting at 0.
+pub(super) fn rank_replicas(parts: &[Part]) -> Vec<usize> {
+    let replicas = BTreeSet::from_iter(parts.iter().map(|part| &part.replica));
+    parts.iter().map(|part| replicas.range::<&Vec<String>, _>(..&part.replica).count()).collect()
 }
 
-/// Merges the chunks of several HA replicas. `all` holds the chunks of every replica, sorted. `twin` is the index of a
-/// replica whose counters are known to have no offset from the first replica's.
-fn merge_ha(
-    metric: &str,
-    (replicas, twin): (Vec<Vec<Chunk>>, Option<usize>),
-    all: Vec<Chunk>,
-    merge: ReplicaMerge,
-) -> Result<Merged, String> {
-    let merged = merge(replicas.iter().cloned().map(samples_of).collect());
-    let (treats_counters, is_disjoint) = (treats_counters(merge), is_disjoint(&all));
-    if is_disjoint && !treats_counters {
-        return Ok(all.into());
+/// Returns the chunks of each HA replica, in order of preference.
+pub(super) fn replicas_of(parts: &[Part]) -> Vec<Vec<Chunk>> {
+    let mut replicas = Vec::new();
+    for (part, rank) in parts.iter().zip(rank_replicas(parts)) {
+        replicas.resize(replicas.len().max(rank + 1), Vec::new());
+        replicas[rank].extend_from_slice(&part.chunks);
     }
-    let mut samples = read(&*if is_disjoint { samples_of(all.clone()) } else { merged })?;
-    let mut rebased = Rebased::default();
-    if treats_counters {
-        let own = replicas.into_iter().map(|chunks| read(&*samples_of(chunks)));
-        rebased = rebase(metric, &mut samples, &own.collect::<Result<Vec<_>, _>>()?, twin);
-        rebased.is_changed |= rebase_blocks(&mut samples);
-    }
-    Ok(Merged {
-        chunks: if is_disjoint && !rebased.is_changed {
-            all
-        } else {
-            encode_samples(&samples)
-        },
-        bases_differ: rebased.bases_differ,
-        uncertain: None,
-    })
-}
-
-/// Whether the deduplication function `merge` treats counters differently from other series. Only one that picks a
-/// replica for each PromQL range does.
-pub(super) fn treats_counters(merge: ReplicaMerge) -> bool {
-    let pair = vec![samples_of(Vec::new()), samples_of(Vec::new())];
-    merge(pair).windowed().is_some()
+    replicas.into_iter().map(distinct).collect()
 }
 
 /// Merges raw parts into sorted chunks that do not overlap. Copies merge exactly as they do in a query.
-pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge>) -> Result<Merged, String> {
+pub(super) fn merge_raw(parts: &[Part], merge: Option<ReplicaMerge>) -> Result<Merged, String> {
     let all = distinct(parts.iter().flat_map(|part| part.chunks.iter().cloned()).collect());
-    if let Some(merge) = merge {
-        let mut replicas: BTreeMap<usize, Vec<Chunk>> = BTreeMap::new();
-        let ranks = rank_replicas(parts, is_disjoint(&all));
-        let ranked = || parts.iter().zip(ranks.iter().copied());
-        for (part, rank) in ranked() {
-            replicas.entry(rank).or_default().extend_from_slice(&part.chunks);
-        }
-        let replicas = Vec::from_iter(replicas.into_values().map(distinct));
+    if let Some(merge) = merge.filter(|_| !is_disjoint(&all)) {
+        let replicas = replicas_of(parts);
         if replicas.len() > 1 && !replicas.contains(&all) {
-            // An input that is itself a merge of HA replicas already has the counter values of the replica that this
-            // earlier merge preferred. Further samples from that replica (`twin`) therefore need no offset correction.
-            let base = ranked().find_map(|(part, rank)| part.base.as_deref().filter(|_| rank == 0));
-            let twin = ranked().find(|(part, _)| base == Some(&part.replica[..]));
-            return merge_ha(metric, (replicas, twin.map(|(_, rank)| rank)), all, merge);
+            return Ok(encode_samples(&read(&*merge(replicas.into_iter().map(samples_of).collect()))?).into());
         }
     }
     let (mut merged, mut rest) = (Vec::with_capacity(all.len()), &all[..]);
@@ -140,12 +90,6 @@ pub(super) fn merge_raw(metric: &str, parts: &[Part], merge: Option<ReplicaMerge
             _ => merged.extend(encode_samples(&read(&*samples_of(rest[..count].to_vec()))?)),
         }
         rest = &rest[count..];
-    }
-    if parts.len() > 1 && parts.iter().any(|part| part.base.is_some()) && merge.is_some_and(treats_counters) {
-        let mut samples = read(&*samples_of(merged.clone()))?;
-        if rebase_blocks(&mut samples) {
-            merged = encode_samples(&samples);
-        }
     }
     Ok(merged.into())
 }
@@ -162,7 +106,7 @@ pub(super) fn merge_aggregates(parts: &[Part], resolution: i64, relations: &Rela
         windows.set_containing(&relations.containing);
         windows.set_backfill(relations.has_backfill);
         relations.related.iter().for_each(|(a, b)| windows.relate(*a, *b));
-        for (part, replica) in parts.iter().zip(rank_replicas(parts, false)) {
+        for (part, replica) in parts.iter().zip(rank_replicas(parts)) {
             // Some versions of Thanos left raw chunks in downsampled blocks.
             match part.chunks.iter().all(|chunk| chunk.encoding == ENCODING_AGGREGATE) {
                 true => windows.add_origin(replica, part.input, &part.chunks),
@@ -209,11 +153,11 @@ fn is_disjoint(sorted: &[Chunk]) -> bool {
     sorted.is_sorted_by(|a, b| a.max_time < b.min_time)
 }
 
-fn samples_of(chunks: Vec<Chunk>) -> Box<dyn Samples> {
+pub(super) fn samples_of(chunks: Vec<Chunk>) -> Box<dyn Samples> {
     Box::new(ChunkSamples::new(chunks, "compaction".into()))
 }
 
-fn read(samples: &dyn Samples) -> Result<SampleBuffer, String> {
+pub(super) fn read(samples: &dyn Samples) -> Result<SampleBuffer, String> {
     let mut buffer = SampleBuffer::default();
     samples
         .read(TimeRange::ALL, &mut buffer)

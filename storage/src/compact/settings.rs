@@ -9,7 +9,16 @@ use model::{select::Samples, tenant::Tenant};
 use std::{path::PathBuf, time::Duration};
 
 /// Merges the samples that the replicas of an HA pair have of one series. Replicas come in order of preference.
-pub type ReplicaMerge = fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples>;
+pub(super) type ReplicaMerge = fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples>;
+
+/// What a merge of blocks does with the HA replicas of a series.
+#[derive(Debug, Clone, Copy)]
+pub enum Reduction {
+    /// Keeps the replica labels, as series labels, and drops the samples that queries never read.
+    Thin,
+    /// Removes the replica labels, and merges the samples with this function.
+    Merge(ReplicaMerge),
+}
 
 /// Labels that tell HA replicas apart wherever they occur. Exporters do not use them for anything else.
 pub const SCRAPER_LABELS: [&str; 2] = ["prometheus_replica", "__replica__"];
@@ -17,10 +26,10 @@ pub const SCRAPER_LABELS: [&str; 2] = ["prometheus_replica", "__replica__"];
 /// Which labels tell HA replicas apart, and how their series are merged.
 #[derive(Debug, Clone)]
 pub struct Deduplication {
-    /// Names of the replica labels, which may be external or series labels. They are removed from merged blocks.
+    /// Names of the replica labels, which may be external or series labels.
     pub labels: Vec<String>,
-    /// The function that merges the replicas of a series.
-    pub merge: ReplicaMerge,
+    /// What is done with the replicas of a series.
+    pub reduction: Reduction,
 }
 
 /// The part of the work that a compactor does. In every scope, it marks for deletion the blocks whose samples are all
@@ -123,7 +132,9 @@ impl CompactorSettings {
         // For a series label other than the scraper labels, one job must see a whole metric to decide whether the label
         // distinguishes replicas.
         let is_local = |name: &String| SCRAPER_LABELS.contains(&name.as_str()) && partition.omits(name);
-        let is_separable = !self.deduplicates_series_labels || self.replica_labels().iter().all(is_local);
+        // Thinning turns an external label into a series label, which would move the series to another partition.
+        let thins = (self.deduplication.as_ref()).is_some_and(|pairs| matches!(pairs.reduction, Reduction::Thin));
+        let is_separable = !(self.deduplicates_series_labels || thins) || self.replica_labels().iter().all(is_local);
         // Blocks that keep their copy labels are not compacted by partition, because Thanos's store gateway chooses one
         // resolution for all blocks with the same labels.
         if is_separable && !self.keeps_copy_labels {

@@ -5,10 +5,8 @@
 //! continue the one before it, so that `rate` sees neither a false reset nor a false jump.
 
 use super::{
-    histograms::same_layout,
-    part::{Piece, within},
-    replicas::{Edge, Replicas, Step},
-    run::{Run, Sample},
+ part::{AggregateChunk, Piece, within},
+ run::Run,
 };
 use crate::chunk::{ChunkError, windows::window_of};
 use model::{
@@ -32,11 +30,10 @@ pub enum Spacing {
     Stored,
 }
 
-/// The last float written from an HA replica.
+/// The last float written: its run, its index in the run, and its value with the offset that was added.
 struct LastFloat<'a> {
-    edge: Edge<'a, f64>,
-    /// The offset that was added to it, and the result.
-    offset: f64,
+    run: &'a Run<'a>,
+    index: usize,
     written: f64,
 }
 
@@ -49,7 +46,7 @@ struct LastHistogram<'a> {
 
 /// Appends the samples of `pieces` that lie in `range`.
 pub(super) fn read(
-    replicas: &Replicas<'_>,
+    (aggregates, raw): (&[AggregateChunk], &SampleBuffer),
     pieces: &[Piece],
     (range, spacing): (TimeRange, Spacing),
     out: &mut SampleBuffer,
@@ -57,21 +54,16 @@ pub(super) fn read(
     let mut runs = BTreeMap::new();
     for chunk in pieces.iter().filter_map(|piece| piece.chunk) {
         if let Entry::Vacant(slot) = runs.entry(chunk) {
-            slot.insert(Run::of(&replicas.aggregates[chunk])?);
+            slot.insert(Run::of(&aggregates[chunk])?);
         }
     }
-    let parts = pieces
-        .iter()
-        .flat_map(|piece| match (piece.chunk, piece.span.intersect(range)) {
-            (Some(chunk), span) => vec![(&runs[&chunk], span)],
-            (None, span) => replicas.raw_parts(span),
-        });
-    let (mut last_floats, mut last_histogram) = (Vec::new(), None);
-    for (run, span) in parts {
-        let (floats, histograms) = within(&run.samples, span);
+    let (raw, mut last_float, mut last_histogram) = (Run::of_raw(raw), None, None);
+    for piece in pieces {
+        let run = piece.chunk.map_or(&raw, |chunk| &runs[&chunk]);
+        let (floats, histograms) = within(&run.samples, piece.span.intersect(range));
         let (first_float, first_histogram) = (out.timestamps.len(), out.histograms.len());
-        append_floats(replicas, run, floats, &mut last_floats, out)?;
-        append_histograms(replicas, run, histograms, &mut last_histogram, out)?;
+        append_floats(run, floats, &mut last_float, out)?;
+        append_histograms(run, histograms, &mut last_histogram, out)?;
         let Some(chunk) = run.chunk.filter(|_| spacing == Spacing::Even) else {
             continue;
         };
@@ -113,50 +105,17 @@ fn is_surplus(index: usize, resolution: i64, time: impl Fn(usize) -> Option<Time
     after <= window.max && before >= window.min.saturating_sub(resolution)
 }
 
-/// Appends the floats of `run` at `indexes`. `lasts` has the last sample written from each HA replica, oldest first.
+/// Appends the floats of `run` at `indexes`.
 fn append_floats<'a>(
-    replicas: &'a Replicas<'a>,
     run: &'a Run<'a>,
     indexes: Range<usize>,
-    lasts: &mut Vec<LastFloat<'a>>,
+    last: &mut Option<LastFloat<'a>>,
     out: &mut SampleBuffer,
 ) -> Result<(), ChunkError> {
     let (times, values) = (&run.samples.timestamps, &run.samples.values);
     let mut numbers = indexes.clone().filter(|index| !values[*index].is_nan());
     let Some(first) = numbers.next() else { return Ok(()) };
-    let mut offset = 0.0;
-    if let [earlier @ .., last] = &lasts[..] {
-        let edge = replicas.edge(run, first);
-        offset = float_offset(replicas, last, &edge)?;
-        // Deduplication may have shifted a raw sample away from the value that its replica has.
-        if edge.point.1 != values[first] {
-            offset += edge.point.1 - values[first];
-        }
-        // The increase across a switch of replicas is only an estimate. When the series switches back to a preferred
-        // replica, that replica's own counter corrects the estimate. A substitute's does not: it was last used in an
-        // earlier gap, and may have drifted from the preferred one since.
-        if let Some(own) = earlier.iter().find(|own| own.edge.replica == edge.replica)
-            && let Some(chunk) = own.edge.run.chunk
-            && edge.is_back_after(&last.edge)
-        {
-            let resumed = match run.chunk {
-                Some(current) if std::ptr::eq(current, chunk) => own.offset,
-                _ => float_offset(replicas, own, &edge)?,
-            };
-            // If substitutes cover the whole gap, the estimates miss at most a window at each switch. A larger
-            // correction then means that the replicas count at different speeds, and would show as a spike. If all
-            // replicas were down for part of the gap, the correction may be a real increase of any size, and is kept.
-            let substitute = last.edge.run;
-            let window = (substitute.chunk.iter()).fold(chunk.resolution, |widest, other| widest.max(other.resolution));
-            let written = &out.timestamps[out.timestamps.partition_point(|at| *at < own.edge.point.0)..];
-            let mut intervals = written.iter().zip(written.iter().skip(1).chain([&times[first]]));
-            let is_covered = intervals.all(|(from, to)| to.saturating_sub(*from) <= 2 * window);
-            let is_spike = is_covered && resumed - offset > substitute.steepest::<f64>() * (2 * window) as f64;
-            if !is_spike && values[first] + resumed >= last.written {
-                offset = resumed;
-            }
-        }
-    }
+    let mut offset = last.as_ref().map_or(Ok(0.0), |last| float_offset(last, run, first))?;
     let mut previous = values[first];
     for index in indexes.filter(|index| !values[*index].is_nan()) {
         // Keep resets in raw samples visible, so that `resets` counts them.
@@ -166,42 +125,36 @@ fn append_floats<'a>(
         previous = values[index];
         out.push_float(times[index], previous + offset);
     }
-    let edge = replicas.edge(run, numbers.next_back().unwrap_or(first));
-    lasts.retain(|last| last.edge.replica != edge.replica);
-    let written = previous + offset;
-    lasts.push(LastFloat { edge, offset, written });
+    let (index, written) = (numbers.next_back().unwrap_or(first), previous + offset);
+    *last = Some(LastFloat { run, index, written });
     Ok(())
 }
 
-/// Returns the offset to add to the floats from `edge` on.
-fn float_offset(replicas: &Replicas<'_>, last: &LastFloat<'_>, edge: &Edge<'_, f64>) -> Result<f64, ChunkError> {
-    let (written, total) = (last.written, edge.point.1);
-    let unknown = if last.edge.replica == edge.replica {
-        let (run, before) = (edge.run, last.edge.raw()?);
-        // If this run also has a sample at the last written timestamp, its own totals give the exact increase from
-        // there, including any resets.
-        if let Some(previous) = edge.index.checked_sub(1)
-            && run.samples.timestamps[previous] == last.edge.point.0
-            && run.chunk.is_some()
-            && f64::raw(run, previous)? == before
-        {
-            return Ok(written - run.samples.values[previous]);
-        }
-        if let Some((before, after)) = before.zip(edge.raw()?) {
-            return Ok(written + (after - total) - if after >= before { before } else { 0.0 });
-        }
-        (total - before.unwrap_or(last.edge.point.1)).max(0.0)
-    } else {
-        0.0
-    };
-    let step = replicas.estimate(&last.edge, edge)?;
-    Ok(written + step.map_or(unknown, |step| step.high - step.low) - total)
+/// Returns the offset to add to the floats of `run` from `index` on.
+fn float_offset(last: &LastFloat<'_>, run: &Run<'_>, index: usize) -> Result<f64, ChunkError> {
+    let (written, total, before) = (last.written, run.samples.values[index], last.run.raw(last.index)?);
+    let last_time = last.run.samples.timestamps[last.index];
+    // If this run also has a sample at the last written timestamp, its own totals give the exact increase from there,
+    // including any resets.
+    if let Some(previous) = index.checked_sub(1)
+        && run.samples.timestamps[previous] == last_time
+        && run.chunk.is_some()
+        && run.raw(previous)? == before
+    {
+        return Ok(written - run.samples.values[previous]);
+    }
+    if let Some((before, after)) = before.zip(run.raw(index)?) {
+        return Ok(written + (after - total) - if after >= before { before } else { 0.0 });
+    }
+    let elapsed = run.samples.timestamps[index].saturating_sub(last_time);
+    let estimate = run.increase(index, elapsed).or_else(|| last.run.increase(last.index + 1, elapsed));
+    let unknown = (total - before.unwrap_or(last.run.samples.values[last.index])).max(0.0);
+    Ok(written + estimate.unwrap_or(unknown) - total)
 }
 
 type HistogramOffset = Option<Histogram>;
 
 fn append_histograms<'a>(
-    replicas: &Replicas<'_>,
     run: &'a Run<'a>,
     indexes: Range<usize>,
     last: &mut Option<LastHistogram<'a>>,
@@ -211,7 +164,7 @@ fn append_histograms<'a>(
     let mut previous: Option<usize> = None;
     let mut offset = None;
     for index in indexes.filter(|index| !is_stale(samples[*index].histogram.sum)) {
-        let (mut sample, mut hint) = (samples[index].clone(), ResetHint::NotReset);
+        let mut sample = samples[index].clone();
         match (previous, last.take()) {
             (Some(previous), _) => {
                 offset = offset.filter(|_| !sample.histogram.is_reset_since(&samples[previous].histogram))
@@ -219,23 +172,17 @@ fn append_histograms<'a>(
             (None, None) => sample.forget_reset(),
             (None, Some(last)) => {
                 sample.forget_reset();
-                let (from, to) = (replicas.edge(last.run, last.index), replicas.edge(run, index));
-                if from.replica == to.replica {
-                    offset = histogram_offset(last, run, index, &sample)?;
-                } else {
-                    (offset, hint) = switch_offset(&last, &sample.histogram, replicas.estimate(&from, &to)?);
-                }
+                offset = histogram_offset(last, run, index, &sample)?;
                 // An earlier NaN or infinite observation must not spoil the sum of all later samples.
                 if let Some(offset) = offset.as_mut().filter(|offset| !offset.sum.is_finite()) {
                     offset.sum = 0.0;
                 }
             }
         }
-        if let Some(mut shifted) = offset
+        if let Some(shifted) = offset
             .as_ref()
             .and_then(|offset| combined(&sample.histogram, [(offset, 1.0)]))
         {
-            shifted.reset_hint = hint;
             sample.histogram = Arc::new(shifted);
         }
         out.histograms.push(sample);
@@ -247,31 +194,8 @@ fn append_histograms<'a>(
     Ok(())
 }
 
-/// Returns the offset to add to the histograms of another HA replica from `first` on, so that they continue from `last`
-/// by `step`, and the reset hint for `first`.
-fn switch_offset(
-    last: &LastHistogram<'_>,
-    first: &Arc<Histogram>,
-    step: Option<Step<Arc<Histogram>>>,
-) -> (HistogramOffset, ResetHint) {
-    let increase = || step.iter().flat_map(|step| [(&*step.high, 1.0), (&*step.low, -1.0)]);
-    let before = &*last.run.samples.histograms[last.index].histogram;
-    let written = last.offset.iter().chain([before]).map(|term| (term, 1.0));
-    let mut start = Histogram::clone(first);
-    start.multiply(-1.0);
-    // An offset in another bucket layout would make all later samples coarser. The counter then restarts from zero.
-    let keeps_layout = |offset: &Histogram| same_layout(offset, first);
-    match combined(&start, written.chain(increase())).filter(keeps_layout) {
-        Some(offset) => (Some(offset), ResetHint::NotReset),
-        None => (
-            combined(&start, increase()).filter(keeps_layout).or(Some(start)),
-            ResetHint::Reset,
-        ),
-    }
-}
-
 /// Returns the offset to add to the histograms of `run` from `index` on, starting with `first`, so that they continue
-/// the previous run of the same replica. `None` means no offset, so a drop in the counter appears as a reset.
+/// the previous run. `None` means no offset, so a drop in the counter appears as a reset.
 fn histogram_offset(
     last: LastHistogram<'_>,
     run: &Run<'_>,
@@ -297,7 +221,7 @@ fn histogram_offset(
     if last.run.chunk.is_none() || later.count < earlier.count {
         // The counter was really reset. For downsampled data with an unchanged bucket layout, carry the previous total
         // over as the offset; otherwise leave the reset visible.
-        let is_carried = run.chunk.is_some() && same_layout(&before.histogram, &first.histogram);
+        let is_carried = run.chunk.is_some() && before.histogram.has_layout_of(&first.histogram);
         return Ok(combined(&before.histogram, carried()).filter(|_| is_carried));
     }
     let increase = [(&*later, 1.0), (&*earlier, -1.0), (&*first.histogram, -1.0)];

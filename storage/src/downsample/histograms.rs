@@ -75,7 +75,7 @@ impl HistogramWindows {
         let mut is_reset = false;
         if let Some(open) = &self.open {
             is_reset = !is_gauge(last) && last.is_reset_since(&open.last);
-            let is_compatible = same_layout(last, &open.last) && same_layout(sum, &open.sum);
+            let is_compatible = last.has_layout_of(&open.last) && sum.has_layout_of(&open.sum);
             let is_full = at > open.end && ends_chunk(self.counts.count(), open.last_at, at);
             if is_reset || open.follows_reset || is_full || !is_compatible || is_gauge(last) != is_gauge(&open.last) {
                 self.finish_chunk(out)?;
@@ -149,8 +149,4 @@ impl HistogramWindows {
 
 fn is_gauge(histogram: &Histogram) -> bool {
     histogram.reset_hint == ResetHint::Gauge
-}
-
-pub(super) fn same_layout(a: &Histogram, b: &Histogram) -> bool {
-    a.schema == b.schema && a.zero_threshold == b.zero_threshold && a.custom_values == b.custom_values
 }

@@ -5,16 +5,16 @@
 //!    the most complete ring copy wins each window, and raw data wins wherever it is complete. The extremes of the
 //!    other copies are kept.
 //! 2. The windows of different families are added.
-//! 3. The same scheduling chooses among HA replicas.
+//! 3. The same scheduling decides which windows of an HA replica are too short, and so count as missing.
 
 use super::{
     copies::{Run, are_copies, matched_by_value},
     counter::{self, Spacing},
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
-    replicas::{RawChunks, Replicas},
+    replicas::take_spare,
     uncertain,
 };
-use crate::chunk::{ChunkError, note::Note};
+use crate::chunk::{ChunkError, downsampled::is_downsampled, note::Note};
 use model::{
     sample::SampleBuffer,
     select::Chunk,
@@ -25,7 +25,12 @@ use std::ops::Range;
 /// Weight factor for a window that overlaps data of a more preferred HA replica. It is below 1 so that scrape jitter
 /// alone does not cause a switch of replica. Replicas without data at that time have no effect, because whether a query
 /// reads them depends on its range.
-const OTHER_REPLICA_WEIGHT: f64 = 0.75;
+pub(super) fn substitute_weight(count: f64) -> f64 {
+    (1.0 - 1.5 / count).max(LEAST_WEIGHT)
+}
+
+/// The lowest [`substitute_weight`].
+const LEAST_WEIGHT: f64 = 0.75;
 
 /// A tie-breaking weight, added once per window and twice per raw sample, so that finer data is preferred.
 const DETAIL_WEIGHT: f64 = 1e-6;
@@ -33,10 +38,13 @@ const DETAIL_WEIGHT: f64 = 1e-6;
 /// The aggregate chunks of one series, which may overlap each other and its raw samples.
 #[derive(Default)]
 pub struct Overlapping {
-    chunks: Vec<AggregateChunk>,
+    pub(super) chunks: Vec<AggregateChunk>,
+    /// The chunks of substitutes that are needed only to continue a counter.
+    spare: Vec<AggregateChunk>,
     /// The raw samples of each HA replica.
     raw: Vec<Vec<Window>>,
-    raw_chunks: RawChunks,
+    /// The raw chunks of each HA replica.
+    pub(super) raw_chunks: Vec<Vec<Chunk>>,
     /// Pairs of input blocks, by index, that are known to share samples.
     related: Vec<(usize, usize)>,
     /// Pairs of input blocks of which the first has every sample of the second.
@@ -66,7 +74,21 @@ impl Overlapping {
     /// [`Self::add_chunks`] for the chunks of one block.
     pub(crate) fn add_origin(&mut self, replica: usize, origin: usize, chunks: &[Chunk]) {
         self.chunks.extend(AggregateChunk::all(chunks, replica, origin));
-        self.raw_chunks.add(replica, chunks);
+        self.raw_chunks.resize(self.raw_chunks.len().max(replica + 1), Vec::new());
+        self.raw_chunks[replica].extend(chunks.iter().filter(|chunk| !is_downsampled(chunk)).cloned());
+    }
+
+    /// Returns the data of one HA replica.
+    pub(super) fn only(&self, replica: usize) -> Self {
+        let own = self.chunks.iter().chain(&self.spare).filter(|chunk| chunk.replica == replica);
+        Self {
+            chunks: own.map(|chunk| AggregateChunk { replica: 0, ..chunk.clone() }).collect(),
+            raw: Vec::from_iter(self.raw.get(replica).cloned()),
+            related: self.related.clone(),
+            containing: self.containing.clone(),
+            has_backfill: self.has_backfill,
+            ..Self::default()
+        }
     }
 
     /// Records that the blocks `a` and `b` have a source block in common.
@@ -118,6 +140,7 @@ impl Overlapping {
     /// Resolves the overlaps by choosing the windows or raw samples to use for each time. Raw samples outside `range`
     /// need not have been set.
     pub fn resolve(mut self, range: TimeRange) -> Result<Resolved, ChunkError> {
+        self.spare = take_spare(&mut self.chunks)?;
         self.chunks.sort_by_key(|chunk| chunk.span.min);
         let (mut pieces, mut amended, mut start) = (Vec::<Piece>::new(), Vec::new(), 0);
         let mut note = Note::default();
@@ -162,8 +185,8 @@ impl Overlapping {
         note.uncertain.dedup();
         Ok(Resolved {
             note,
-            chunks: self.chunks,
-            raw_chunks: self.raw_chunks,
+            all: self,
+            range,
             pieces,
             amended,
         })
@@ -197,8 +220,8 @@ impl Overlapping {
             };
             let weighted = Vec::from_iter(cells.into_iter().map(|cell| {
                 let weight = match cell.chunk {
-                    None => 1.0 / OTHER_REPLICA_WEIGHT,
-                    Some(_) if has_preferred(cell.window.span) => OTHER_REPLICA_WEIGHT,
+                    None => 1.0 / LEAST_WEIGHT,
+                    Some(_) if has_preferred(cell.window.span) => substitute_weight(cell.window.count),
                     Some(_) => 1.0,
                 };
                 (cell, weight)
@@ -413,7 +436,7 @@ fn is_cut_off(window: &Window, raw: &[Window], range: TimeRange) -> bool {
     let expected = window.count * length(inside) / length(window.span);
     inside != window.span
         && !within(raw, window.span).is_empty()
-        && within(raw, inside).len() as f64 + 1.0 >= expected * OTHER_REPLICA_WEIGHT
+        && within(raw, inside).len() as f64 + 1.0 >= expected * LEAST_WEIGHT
 }
 
 /// Extends the minimum and maximum of the `chosen` windows to include those of a copy that was not chosen.
@@ -464,8 +487,9 @@ fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
 
 /// The windows of a series after overlaps were resolved. Raw samples are used for all other times.
 pub struct Resolved {
-    pub(super) chunks: Vec<AggregateChunk>,
-    raw_chunks: RawChunks,
+    pub(super) all: Overlapping,
+    /// The time range for which the overlaps were resolved.
+    pub(super) range: TimeRange,
     /// The time spans that are read from aggregate chunks, sorted and disjoint. `Piece::chunk` is always set.
     pub(super) pieces: Vec<Piece>,
     /// The downsampling windows whose aggregates were changed by resolving overlaps, and so differ from those stored in
@@ -484,7 +508,7 @@ impl Resolved {
 
     /// Returns the time spans that are read from windows, ascending, each with its resolution.
     pub fn spans(&self) -> impl Iterator<Item = (TimeRange, i64)> {
-        let describe = |piece: &Piece| Some((piece.span, self.chunks[piece.chunk?].resolution));
+        let describe = |piece: &Piece| Some((piece.span, self.all.chunks[piece.chunk?].resolution));
         self.pieces.iter().filter_map(describe)
     }
 
@@ -496,17 +520,18 @@ impl Resolved {
         range: TimeRange,
         out: &mut SampleBuffer,
     ) -> Result<(), ChunkError> {
-        self.read_checked(how, raw, range, out).map(drop)
+        self.read_as(how, how.0 == Projection::Counter, raw, range, out)
     }
 
-    /// Like [`Self::read`]. Returns whether a counter switches HA replica where its increase is uncertain.
-    pub fn read_checked(
+    /// Like [`Self::read`]. If `is_counter`, any projection is continued across a switch of HA replica.
+    pub fn read_as(
         &self,
         (projection, spacing): (Projection, Spacing),
+        is_counter: bool,
         raw: &SampleBuffer,
         range: TimeRange,
         out: &mut SampleBuffer,
-    ) -> Result<bool, ChunkError> {
+    ) -> Result<(), ChunkError> {
         let (mut pieces, mut from) = (Vec::new(), Timestamp::MIN);
         let raw_piece = |span| (!raw.is_empty()).then_some(Piece { chunk: None, span });
         for piece in self.pieces.iter().filter(|piece| piece.span.overlaps(range)) {
@@ -515,23 +540,25 @@ impl Resolved {
             from = piece.span.max.saturating_add(1);
         }
         pieces.extend(raw_piece(TimeRange::new(from, Timestamp::MAX)));
+        if is_counter && self.switches(&pieces, raw)? {
+            return self.read_replicas((projection, spacing), (&pieces, raw), range, out);
+        }
+        out.seams.clone_from(&raw.seams);
         if projection == Projection::Counter {
-            let replicas = Replicas::new(&self.chunks, raw, &self.raw_chunks)?;
-            counter::read(&replicas, &pieces, (range, spacing), out)?;
-            return Ok(replicas.has_uncertain_switch.get());
+            return counter::read((&self.all.chunks, raw), &pieces, (range, spacing), out);
         }
         let start = (out.timestamps.len(), out.histograms.len());
         for piece in pieces {
             let span = piece.span.intersect(range);
             match piece.chunk {
-                Some(chunk) => self.chunks[chunk].read(projection, span, out)?,
+                Some(chunk) => self.all.chunks[chunk].read(projection, span, out)?,
                 None => read_raw(raw, projection, span, out),
             }
         }
         for window in within(&self.amended, range) {
             window.overwrite(projection, start, out);
         }
-        Ok(false)
+        Ok(())
     }
 
     /// Returns the `stored` windows that end within `piece`, each replaced by its amended version if it has one.
@@ -545,7 +572,7 @@ impl Resolved {
 
     /// Whether `piece` covers its whole chunk and none of its windows was amended.
     pub(super) fn is_untouched(&self, piece: &Piece) -> bool {
-        let is_whole = piece.chunk.is_some_and(|chunk| self.chunks[chunk].span == piece.span);
+        let is_whole = piece.chunk.is_some_and(|chunk| self.all.chunks[chunk].span == piece.span);
         is_whole && within(&self.amended, piece.span).is_empty()
     }
 }

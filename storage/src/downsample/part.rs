@@ -152,6 +152,7 @@ impl Window {
 }
 
 /// An aggregate chunk and what is known of it without decoding.
+#[derive(Clone)]
 pub(super) struct AggregateChunk {
     pub(super) chunk: Chunk,
     /// The time range from the chunk's first raw sample to its last. If the first sample's time is unknown, the range

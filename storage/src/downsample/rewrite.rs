@@ -16,7 +16,7 @@ impl Resolved {
     /// Encodes the resolved windows as chunks in time order. An input chunk is reused if none of its windows was
     /// changed or removed and all data comes from one HA replica.
     pub(crate) fn to_chunks(&self, resolution: i64) -> Result<Vec<Chunk>, ChunkError> {
-        let replica = |piece: &Piece| piece.chunk.map(|chunk| self.chunks[chunk].replica);
+        let replica = |piece: &Piece| piece.chunk.map(|chunk| self.all.chunks[chunk].replica);
         // The counters of two HA replicas must be joined even if their chunks do not overlap.
         let is_one_replica = self
             .pieces
@@ -26,7 +26,7 @@ impl Resolved {
         let mut out = Vec::new();
         for pieces in self.pieces.chunk_by(|a, b| !is_kept(a) && !is_kept(b)) {
             match pieces[0].chunk.filter(|_| is_kept(&pieces[0])) {
-                Some(chunk) => out.push(self.chunks[chunk].chunk.clone()),
+                Some(chunk) => out.push(self.all.chunks[chunk].chunk.clone()),
                 None => self.rewrite(pieces, resolution, &mut out)?,
             }
         }
@@ -45,7 +45,7 @@ impl Resolved {
         let (mut decoded, mut windows) = (BTreeMap::new(), Vec::<Window>::new());
         for (piece, chunk) in pieces.iter().filter_map(|piece| Some((piece, piece.chunk?))) {
             let stored = match decoded.entry(chunk) {
-                Entry::Vacant(slot) => slot.insert(self.chunks[chunk].windows()?),
+                Entry::Vacant(slot) => slot.insert(self.all.chunks[chunk].windows()?),
                 Entry::Occupied(slot) => slot.into_mut(),
             };
             windows.extend(self.windows(piece, stored));
@@ -83,7 +83,7 @@ impl Resolved {
         }
         // Store the last raw counter value, because readers compare it with the next chunk's first value to detect a
         // reset.
-        let last_raw = last.chunk.map(|chunk| self.chunks[chunk].last_raw(last.span.max));
+        let last_raw = last.chunk.map(|chunk| self.all.chunks[chunk].last_raw(last.span.max));
         if let Some(value) = last_raw.transpose()?.flatten() {
             floats.set_last_raw(value);
         }

@@ -36,7 +36,7 @@ impl TenantBlocks {
         let read = Read {
             tenant: &self.tenant,
             matchers: &request.matchers,
-            range: request.range,
+            range: request.needed(),
             overdue: shared.freshness.check(&*shared.env.clock).await,
             is_catalog: true,
         };
@@ -45,6 +45,7 @@ impl TenantBlocks {
         let (around, resolution) = (state.around(&self.tenant, request.range), self.resolution_for(request));
         let chosen = choose(&around, request.range, resolution).blocks;
         let (mut catalog, mut blocks) = (Catalog::default(), chosen.clone());
+        shared.skip_margin(&state, (request.range, read.range), &mut blocks);
         let narrowed = shared.narrow(&state, &read, &mut blocks);
         catalog.warnings = narrowed.warnings;
         let ids = |blocks: &[Arc<RemoteBlock>]| HashSet::<_>::from_iter(blocks.iter().map(|block| block.ulid()));
@@ -65,7 +66,7 @@ impl TenantBlocks {
             status.covered_since = narrowed.covered_since;
             status.ring_blocks = Vec::from_iter(narrowed.ring_blocks.iter().flatten().map(ToString::to_string));
             status.is_whole = self.own_part().is_none() && !settings.has_filters();
-            status.is_current = shared.is_current_for(&state, &self.tenant, request.range);
+            status.is_current = shared.is_current_for(&state, &self.tenant, request.needed());
             status.warnings.clone_from(&catalog.warnings);
             status
         });

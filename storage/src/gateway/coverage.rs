@@ -179,6 +179,13 @@ impl Shared {
             && check(&block.tenant, block.meta().range()).is_some_and(|local| local.peers.contains(writer))
     }
 
+    /// While the bucket fails, removes the `blocks` that only the margin of a read overlaps, so that they cannot fail it.
+    pub(super) fn skip_margin(&self, state: &State, (read, needed): (TimeRange, TimeRange), blocks: &mut Vec<Arc<RemoteBlock>>) {
+        if read != needed && !self.is_current(state) {
+            blocks.retain(|block| block.meta().range().overlaps(needed) || !block.meta().range().overlaps(read));
+        }
+    }
+
     /// Removes the `blocks` that local data makes unnecessary.
     pub(super) fn narrow(&self, state: &State, read: &Read<'_>, blocks: &mut Vec<Arc<RemoteBlock>>) -> Narrowed {
         let (tenant, range) = (read.tenant, read.range);

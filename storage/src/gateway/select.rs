@@ -164,7 +164,7 @@ impl TenantBlocks {
         limit: usize,
     ) -> Result<LabelList, SelectError> {
         let choose = |state: &State| state.chosen(&self.tenant, range, any_resolution());
-        let (mut blocks, warnings) = self.open_current(matchers, range, Choice::Own, choose).await?;
+        let (mut blocks, warnings) = self.open_current(matchers, (range, range), Choice::Own, choose).await?;
         blocks.retain(|(block, ..)| block.meta().range().overlaps(range));
         let (mut found, mut pace) = (FirstTexts::new(limit), Pace::bounded());
         let gaps = Gaps::new(warnings);
@@ -190,7 +190,7 @@ impl TenantBlocks {
     async fn open_current(
         &self,
         matchers: &[Matcher],
-        range: TimeRange,
+        (with_margin, range): (TimeRange, TimeRange),
         choice: Choice,
         choose: impl Fn(&State) -> Chosen + Send,
     ) -> Result<(Opened, Vec<Warning>), SelectError> {
@@ -201,11 +201,14 @@ impl TenantBlocks {
             overdue: self.shared.freshness.check(&*self.shared.env.clock).await,
             is_catalog: false,
         };
-        self.shared.load(&self.tenant, range).await;
+        self.shared.load(&self.tenant, with_margin).await;
         let mut may_retry = true;
         loop {
             let state = self.shared.state();
             let Chosen { mut blocks, skipped } = choose(&state);
+            if matches!(choice, Choice::Own) {
+                self.shared.skip_margin(&state, (with_margin, range), &mut blocks);
+            }
             let mut warnings = match choice {
                 Choice::Own if self.is_beside_receivers && is_uncut(range, self.shared.env.clock.now()) => {
                     state.block_warnings(&self.tenant, range, |_| false)
@@ -362,7 +365,7 @@ impl TenantBlocks {
         };
         let (opened, warnings) = match choice {
             Some(choice) => {
-                self.open_current(&request.matchers, request.range, choice, choose)
+                self.open_current(&request.matchers, (request.range, request.needed()), choice, choose)
                     .await?
             }
             None => Default::default(),

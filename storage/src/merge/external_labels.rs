@@ -38,6 +38,17 @@ impl WithExternalLabels {
         Self { inner, external }
     }
 
+    /// Returns `request` for the inner source, with these `matchers`.
+    fn inner_request(&self, request: &SelectRequest, matchers: Vec<Matcher>) -> SelectRequest {
+        let mut own = SelectRequest { matchers, ..request.clone() };
+        if let Some(margin) = &mut own.margin
+            && margin.labels.iter().any(|name| self.external.get(name).is_some())
+        {
+            margin.labels = Arc::default();
+        }
+        own
+    }
+
     /// Whether any series that `request` selects may already have a label with the same name as an external label.
     async fn may_collide(&self, request: &SelectRequest) -> Result<bool, SelectError> {
         for (name, _) in self.external.iter() {
@@ -66,7 +77,7 @@ impl Layer for WithExternalLabels {
         let Some(own) = rewrite_matchers(&request.matchers, &self.external) else {
             return Ok(Box::new(ReadySet::new(Vec::new(), Vec::new())));
         };
-        request.matchers = own;
+        request = self.inner_request(&request, own);
         let mut unlimited = SelectRequest {
             limit: 0,
             ..request.clone()
@@ -95,10 +106,7 @@ impl Layer for WithExternalLabels {
         let Some(matchers) = rewrite_matchers(&request.matchers, &self.external) else {
             return Some(Box::pin(async move { by_labels(self, &request, key).await }));
         };
-        let own = SelectRequest {
-            matchers,
-            ..request.clone()
-        };
+        let own = self.inner_request(&request, matchers);
         let set = self.inner.select_identified(&own, key)?;
         Some(Box::pin(async move {
             let set = set.await?;

@@ -56,7 +56,6 @@ pub fn prometheus_annotation(text: String) -> Warning {
         // A Thanos querier passes on this notice of a Narthex endpoint as a plain warning.
         kind @ WarningKind::Substituted if !is_promql => return kind.because(text).context("PromQL info"),
         WarningKind::Gap { .. } if is_promql && has("downsampled") => WarningKind::Downsampled,
-        WarningKind::Gap { .. } if is_promql && has("HA replicas of a counter") => WarningKind::ReplicasDiffer,
         WarningKind::Gap { .. } if is_promql && (has("monotonicity") || has("occurrences)")) => WarningKind::Summary,
         WarningKind::Gap { .. } if is_promql => WarningKind::Remark,
         WarningKind::Gap { .. } if text.starts_with("part of this result is estimated") => WarningKind::Estimated,

@@ -74,10 +74,6 @@ fn annotations_are_told_from_gaps() {
             Downsampled,
         ),
         (
-            "PromQL warning: HA replicas of a counter disagree at a gap",
-            ReplicasDiffer,
-        ),
-        (
             "part of this result is estimated from data downsampled to 5m",
             Estimated,
         ),

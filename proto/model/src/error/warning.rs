@@ -23,8 +23,6 @@ pub enum WarningKind {
     Estimated,
     /// The result may be wrong because of downsampled data.
     Downsampled,
-    /// The HA replicas of a counter could not be joined with certainty.
-    ReplicasDiffer,
     /// A PromQL annotation that summarises the whole range of its query.
     Summary,
     /// Any other remark on the request or its result, such as a PromQL annotation.
@@ -131,8 +129,7 @@ impl Warning {
 
     /// Whether a rule shows this: its result may be wrong because of downsampled data or HA replicas.
     pub fn is_caveat(&self) -> bool {
-        use WarningKind::{Downsampled, ReplicasDiffer, Substituted};
-        matches!(self.kind, Downsampled | ReplicasDiffer | Substituted)
+        matches!(self.kind, WarningKind::Downsampled | WarningKind::Substituted)
     }
 
     /// Whether this describes the whole range of its query, and so holds for no part of it.

@@ -7,6 +7,13 @@ use super::{
 };
 
 impl Histogram {
+    /// Returns whether both histograms have the same bucket boundaries.
+    pub fn has_layout_of(&self, other: &Histogram) -> bool {
+        self.schema == other.schema
+            && self.zero_threshold == other.zero_threshold
+            && self.custom_values == other.custom_values
+    }
+
     /// Returns whether the counter was reset between `previous` and this histogram.
     ///
     /// A `Reset` or `NotReset` hint is trusted. Otherwise, a decrease of any count is a reset, as is any layout change

@@ -1,7 +1,7 @@
 //! Series whose samples are chosen per evaluation window.
 //!
-//! Deduplication picks among the samples of HA replicas. Picking once for a whole query would make a point depend on
-//! the query's range, so the engine reads such a series one window at a time.
+//! The samples that stand for downsampled windows are estimated from where a PromQL window falls in them, so the engine
+//! reads such a series one window at a time.
 
 use super::SelectError;
 use crate::{
@@ -25,7 +25,7 @@ pub enum WindowUse {
     All,
 }
 
-/// The samples of a series whose values depend on the PromQL window in which they are evaluated, such as a deduplicated
+/// The samples of a series whose values depend on the PromQL window in which they are evaluated, such as a downsampled
 /// series.
 pub trait WindowedSamples {
     /// Decodes `range`, which covers every window that will be read.
@@ -38,16 +38,4 @@ pub trait WindowReader {
     /// end, up to which the result stays valid: the same samples serve every later window of equal width that ends by
     /// then.
     fn read(&self, window: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) -> Timestamp;
-
-    /// Like [`Self::read`], for a caller that goes on to the `later` windows, which ascend and have the same width. The
-    /// result is also valid for each later window that ends by the returned time.
-    fn read_run(
-        &self,
-        window: TimeRange,
-        _later: &mut dyn Iterator<Item = TimeRange>,
-        usage: WindowUse,
-        buffer: &mut SampleBuffer,
-    ) -> Timestamp {
-        self.read(window, usage, buffer)
-    }
 }

@@ -4,7 +4,7 @@ use crate::{
     function::window::{Notes, Sample, Samples, Window},
     value::Point,
 };
-use model::time::Timestamp;
+use model::sample::is_start_timestamp_reset;
 
 /// Counts the value changes.
 pub(crate) fn changes(window: &Window<'_>, _: &mut Notes<'_>) -> Option<Point> {
@@ -85,21 +85,8 @@ fn anchored<'a>(window: &Window<'a>) -> Option<Samples<'a>> {
 }
 
 /// Returns whether start timestamps indicate a counter reset between two samples.
-///
-/// A start timestamp equal to the previous sample's time is ambiguous. It marks delta samples, where each begins when
-/// the last one ended, but also a cumulative counter of unknown age that uses its first sample as its start. It counts
-/// as a reset only if the previous sample has a valid start timestamp of its own.
 pub(crate) fn start_implies_reset(before: Sample<'_>, after: Sample<'_>) -> bool {
     is_start_timestamp_reset((before.at(), before.start()), (after.at(), after.start()))
-}
-
-/// Like [`start_implies_reset`], for `(timestamp, start timestamp)` pairs.
-pub(crate) fn is_start_timestamp_reset(before: (Timestamp, Timestamp), after: (Timestamp, Timestamp)) -> bool {
-    let start = after.1;
-    if start == 0 || start >= after.0 {
-        return false;
-    }
-    start > before.0 || (start == before.0 && before.1 != 0 && before.1 < before.0)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! How `rate`, `increase` and `delta` extrapolate from the samples inside a window to its edges.
 
-use model::time::Timestamp;
+use model::{sample::Seams, time::Timestamp};
 
 /// The variant being computed: `rate`, `increase` or `delta`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +50,42 @@ impl Extent {
     /// below zero.
     #[inline]
     pub(crate) fn factor(&self, edges: (Timestamp, Timestamp), width: f64, rate_kind: RateKind) -> f64 {
+        self.extrapolate(edges, width, rate_kind, ([false; 2], 0.0))
+    }
+
+    /// Like [`Self::factor`], for a series that may switch between HA replicas. An edge inside a switch is no end of the
+    /// series, a switch does not shorten the sample interval, and a counter's shift does not move its zero.
+    pub(crate) fn factor_across(
+        mut self,
+        seams: Option<&Seams>,
+        edges: (Timestamp, Timestamp),
+        width: f64,
+        rate_kind: RateKind,
+    ) -> f64 {
+        let Some(Seams { bridges, offsets }) = seams else {
+            return self.factor(edges, width, rate_kind);
+        };
+        let (earlier, rest) = bridges.split_at(bridges.partition_point(|bridge| bridge.span.min < self.first));
+        let (inside, later) = rest.split_at(rest.partition_point(|bridge| bridge.span.min < self.last));
+        let head = earlier.last().filter(|bridge| bridge.span.max == self.first);
+        let tail = later.first().filter(|bridge| bridge.span.min == self.last && edges.1 <= bridge.span.max);
+        let offset = offsets[..offsets.partition_point(|(at, _)| *at <= self.first)].last();
+        if let Some((first, _)) = &mut self.from_zero {
+            *first = (*first - offset.map_or(0.0, |(_, offset)| *offset)).max(head.map_or(0.0, |head| head.level));
+        }
+        let interval = inside.first().map_or(0.0, |bridge| seconds(0, bridge.interval));
+        self.extrapolate(edges, width, rate_kind, ([head.is_some(), tail.is_some()], interval))
+    }
+
+    /// `continues` says for each edge whether the series is known to reach it.
+    #[inline(always)]
+    fn extrapolate(
+        &self,
+        edges: (Timestamp, Timestamp),
+        width: f64,
+        rate_kind: RateKind,
+        (continues, interval_min): ([bool; 2], f64),
+    ) -> f64 {
         let between = seconds(self.first, self.last);
         // A single sample has no interval and is not extrapolated.
         let average = if self.count > 1 {
@@ -57,9 +93,9 @@ impl Extent {
         } else {
             0.0
         };
-        let threshold = average * 1.1;
+        let threshold = if interval_min > average { interval_min } else { average } * 1.1;
         let mut to_start = seconds(edges.0, self.first);
-        if to_start >= threshold {
+        if to_start >= threshold && !continues[0] {
             to_start = average / 2.0;
         }
         if let Some((first, increase)) = self.from_zero
@@ -74,7 +110,7 @@ impl Extent {
             to_start = 0.0;
         }
         let mut to_end = seconds(self.last, edges.1);
-        if to_end >= threshold {
+        if to_end >= threshold && !continues[1] {
             to_end = average / 2.0;
         }
         let factor = (sampled + to_start + to_end) / sampled;

@@ -7,14 +7,14 @@
 use crate::{
     annotation::{HistogramOperation, Note},
     function::{
-        change::{is_start_timestamp_reset, start_implies_reset},
+        change::start_implies_reset,
         extent::{DELTA, Extent, INCREASE, RATE, RateKind},
         histogram_rate::histogram_increase,
         window::{Notes, Sample, Window},
     },
     value::Point,
 };
-use model::{histogram::ResetHint, time::Timestamp};
+use model::{histogram::ResetHint, sample::is_start_timestamp_reset, time::Timestamp};
 use std::sync::Arc;
 
 /// Returns the per-second increase of a counter.
@@ -73,7 +73,7 @@ fn extrapolated(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind)
             from_zero: zero.map(|value| (value, result)),
         };
         return Some(Point::Float(
-            result * extent.factor((window.start, window.end), window.seconds(), rate_kind),
+            result * extent.factor_across(samples.seams, (window.start, window.end), window.seconds(), rate_kind),
         ));
     }
     let histograms = samples.histograms;
@@ -97,7 +97,7 @@ fn extrapolated(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind)
         known_start,
         from_zero: zero.map(|count| (count, result.count)),
     };
-    result.multiply(extent.factor((window.start, window.end), window.seconds(), rate_kind));
+    result.multiply(extent.factor_across(samples.seams, (window.start, window.end), window.seconds(), rate_kind));
     Some(Point::Histogram(Arc::new(result)))
 }
 

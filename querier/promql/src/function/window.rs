@@ -7,7 +7,7 @@ use crate::{
 };
 use model::{
     histogram::ResetHint,
-    sample::{HistogramSample, SampleBuffer},
+    sample::{HistogramSample, SampleBuffer, Seams},
     time::Timestamp,
 };
 use std::ops::Range;
@@ -23,6 +23,8 @@ pub(crate) struct Samples<'a> {
     pub(crate) starts: &'a [Timestamp],
     /// The histogram samples.
     pub(crate) histograms: &'a [HistogramSample],
+    /// The switches between HA replicas in the whole series.
+    pub(crate) seams: Option<&'a Seams>,
 }
 
 impl<'a> Samples<'a> {
@@ -33,6 +35,7 @@ impl<'a> Samples<'a> {
             values: &buffer.values,
             starts: &buffer.starts,
             histograms: &buffer.histograms,
+            seams: buffer.seams.as_deref(),
         }
     }
 
@@ -47,6 +50,7 @@ impl<'a> Samples<'a> {
                 &self.starts[floats]
             },
             histograms: &self.histograms[histograms],
+            seams: self.seams,
         }
     }
 

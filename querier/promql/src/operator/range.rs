@@ -85,7 +85,7 @@ impl Item<'_> {
     }
 
     /// Loads the series' samples and calls `evaluate` for each run of consecutive steps that use the same samples, like
-    /// [`Shared::for_each_run`]. Only a series whose samples are chosen per window, such as a deduplicated one, can
+    /// [`Shared::for_each_run`]. Only a series whose samples are chosen per window, such as a downsampled one, can
     /// have more than one run.
     pub(super) fn for_each_run(
         &self,
@@ -507,7 +507,10 @@ impl RangeCall<'_> {
             grid,
             shift: self.frame.shift,
         };
-        let (cells, stats) = scratch.window_cache.sweep(series, spec);
+        let (cells, stats) = match (sweep, scratch.buffer.seams.as_deref()) {
+            (Sweep::Extrapolated(kind), Some(seams)) => scratch.window_cache.sweep_across((series, seams), spec, kind),
+            _ => scratch.window_cache.sweep(series, spec),
+        };
         shared.budget.check(stats.most)?;
         scratch.count(stats.samples, stats.read);
         Ok(cells)

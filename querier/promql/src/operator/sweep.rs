@@ -14,7 +14,7 @@ use crate::{
     operator::column::Cells,
     plan::{Grid, Shift},
 };
-use model::{cpu::with_cpu_features, time::Timestamp};
+use model::{cpu::with_cpu_features, sample::Seams, time::Timestamp};
 use std::ops::Range;
 
 /// Maximum number of a series' timestamps that are kept to check whether the next series has the same ones and can
@@ -174,6 +174,28 @@ impl WindowCache {
             Sweep::Count => self.fill(|run| (run.to - run.from) as f64, &mut cells),
             Sweep::Present => self.fill(|_| 1.0, &mut cells),
             Sweep::Folded(fold) => fold::fold_runs(&self.runs, values, fold, &mut cells),
+        }
+        (cells, self.stats)
+    }
+
+    /// Like [`Self::sweep`], for `rate`, `increase` or `delta` of a series that switches between HA replicas.
+    pub(crate) fn sweep_across(
+        &mut self,
+        (Series { times, values }, seams): (Series<'_>, &Seams),
+        spec: SweepSpec,
+        rate_kind: RateKind,
+    ) -> (Cells, SweepStats) {
+        self.spec = None;
+        self.find_bounds(times, spec);
+        let all_resets = if rate_kind.counter { resets(values) } else { Vec::new() };
+        let (mut cells, mut resets) = (Cells::with_capacity(self.bounds.len()), &all_resets[..]);
+        for (step, &(from, to)) in self.bounds.iter().enumerate().filter(|(_, (from, to))| to - from > 1) {
+            resets = &resets[resets.iter().take_while(|&&index| index <= from).count()..];
+            let (first, in_window) = (values[from], resets.iter().take_while(|&&index| index < to));
+            let increase = in_window.fold(values[to - 1] - first, |increase, &index| increase + values[index - 1]);
+            let (end, extent) = (spec.end(step), extent(&times[from..to], (first >= 0.0).then_some((first, increase))));
+            let (edges, width) = ((end.saturating_sub(spec.range_ms), end), spec.range_ms as f64 / 1000.0);
+            cells.push_float(step, increase * extent.factor_across(Some(seams), edges, width, rate_kind));
         }
         (cells, self.stats)
     }

@@ -1,4 +1,4 @@
-//! Evaluates series whose samples are chosen per window, such as deduplicated HA replicas.
+//! Evaluates series whose samples are chosen per window, such as downsampled ones.
 //!
 //! The steps are split into runs that share their samples, and each run goes through the ordinary operator.
 
@@ -64,8 +64,7 @@ impl Shared<'_> {
         while first < grid.count {
             scratch.buffer.clear();
             let current = window(first);
-            let mut later = (first + 1..grid.count).map(window);
-            let until = reader.read_run(current, &mut later, reach.usage, &mut scratch.buffer);
+            let until = reader.read(current, reach.usage, &mut scratch.buffer);
             let run = Grid {
                 start: grid.at(first),
                 count: (grid.count - first).min(grid.within(until.saturating_sub(current.max))),

@@ -11,7 +11,7 @@ use crate::{
 use model::{
     label::METRIC_NAME,
     matcher::{MatchOp, Matcher},
-    select::Hints,
+    select::{Hints, Reading},
     time::{TimeRange, Timestamp},
 };
 
@@ -93,6 +93,7 @@ impl Context {
         Hints {
             step_ms: self.hints.step_ms,
             lead_ms: self.hints.lead_ms,
+            reading: self.hints.reading,
             needs_all_buckets: self.hints.needs_all_buckets,
             ..Hints::default()
         }
@@ -320,6 +321,7 @@ impl Builder {
             span: context.span,
             hints: Hints {
                 function: function.as_str().to_owned(),
+                reading: reading_below(function, context.hints.reading),
                 needs_all_buckets: joins_buckets || context.hints.needs_all_buckets,
                 ..context.inherited()
             },
@@ -396,7 +398,7 @@ impl Builder {
             span.last,
         );
         let mut context = context.clone();
-        context.hints.function = Function::Info.as_str().to_owned();
+        (context.hints.function, context.hints.reading) = (Function::Info.as_str().to_owned(), Reading::Values);
         let info_matchers: Vec<_> = names.iter().chain(&data).cloned().collect();
         let selection = self.select(&info_matchers, range, &context);
         let invariant = built.invariant;
@@ -473,6 +475,11 @@ impl Builder {
             context.stats = Stats::Full;
         }
         let left = self.build(&binary.left, &context)?;
+        // The right side of a filter, a product or a quotient is no part of a counter on the left.
+        let is_term = matches!(binary.op, BinaryOp::Add | BinaryOp::Sub | BinaryOp::Or);
+        if !is_term && binary.left.value_type() == ValueType::Vector {
+            context.hints.reading = Reading::Values;
+        }
         let right = self.build(&binary.right, &context)?;
         let invariant = left.invariant && right.invariant;
         let kind = Kind::Binary(Box::new(Binary {
@@ -505,6 +512,19 @@ impl Builder {
         duration
             .resolve_positive(self.durations)
             .map_err(|error| QueryError::Parse(error.to_string().into()))
+    }
+}
+
+/// Returns whether the arguments of `function` are counters, given what its result is read as.
+fn reading_below(function: Function, above: Reading) -> Reading {
+    use Function::{
+        AvgOverTime, FirstOverTime, HistogramCount, HistogramSum, LabelJoin, LabelReplace, LastOverTime, MaxOverTime,
+        MinOverTime,
+    };
+    match function {
+        AvgOverTime | FirstOverTime | LastOverTime | MaxOverTime | MinOverTime => above,
+        HistogramCount | HistogramSum | LabelJoin | LabelReplace => above,
+        _ => Reading::of(function.as_str()),
     }
 }
 

@@ -7,7 +7,7 @@ use super::{
     packed::{read_limit, read_series, trim, write_limit, write_page, write_series},
 };
 use crate::{
-    dedup::{Downsampling, gap_fill::join_replicas},
+    dedup::{Downsampling, join_replicas},
     groups::SERIES_BYTES,
     guards::CancelOnDrop,
     settings::Dedup,
@@ -233,14 +233,14 @@ impl Served {
         let (mut replicas, selector) = (None, (request.hints.clone(), request.range));
         if !replica_labels.is_empty() {
             let dedup = Dedup::named(&open.deduplication).ok_or_else(malformed)?;
-            let ((hints, mut range), downsampling) = (selector.clone(), downsampling.clone());
+            let (hints, mut range, downsampling) = (request.hints.clone(), request.needed(), downsampling.clone());
             if dedup == Dedup::Penalty {
                 // The querier has extended the selector's range by the lead.
                 range.min = range.min.saturating_add(hints.lead_ms);
             }
             let join = Arc::new(move |parts| match &downsampling {
                 Some(downsampling) => downsampling.join(parts, dedup, (&hints, range)),
-                None => join_replicas(parts, dedup, &hints, None),
+                None => join_replicas(parts, dedup, (&hints, range)),
             });
             replicas = Some(Replicas::new(replica_labels.into(), join, &request, inseparable));
         }
