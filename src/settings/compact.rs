@@ -71,7 +71,7 @@ pub struct CompactSettings {
     #[arg(long = "downsampling.disable", env = "NARTHEX_DOWNSAMPLING_DISABLE", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
     pub downsampling_disable: bool,
 
-    /// Merge HA replicas that differ in this label, and remove the label (repeatable). This cannot be undone
+    /// Drop the samples of HA replicas that differ in this label where queries do not read them (repeatable). This cannot be undone
     #[arg(long = "deduplication.replica-label", env = "NARTHEX_DEDUPLICATION_REPLICA_LABEL", value_name = "NAME", value_delimiter = ',', value_parser = replica_label)]
     pub deduplication_replica_labels: Vec<String>,
 
@@ -159,11 +159,11 @@ impl From<Format> for BlockFormat {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum ReplicaFunc {
-    /// Fill the gaps of one replica from the others, as queries do
+    /// Keep the labels, and of the other replicas only what fills the gaps of the first
     Gaps,
-    /// Thanos's penalty algorithm
+    /// Remove the labels, and merge by Thanos's penalty algorithm
     Penalty,
-    /// Keep every timestamp once, as Thanos does by default
+    /// Remove the labels, and keep every timestamp once, as Thanos does by default
     Chain,
 }
 

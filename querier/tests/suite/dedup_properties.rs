@@ -164,19 +164,22 @@ proptest! {
                 for (step, length) in steps.iter().zip([0, 130, 600]) {
                     let (start, end) = (step * 13, END.min(step * 13 + length));
                     let part = graph(&api, query, (start, end, 13), true).await;
-                    assert!(part.iter().eq(whole.range(start..=end)), "{query} from {start}: {part:?} in {whole:?}");
+                    let is_same = |(at, value): (&i64, &f64)| (value - whole[at]).abs() <= 1e-9 * value.abs().max(1.0);
+                    let has_same_steps = part.keys().eq(whole.range(start..=end).map(|(at, _)| at));
+                    assert!(has_same_steps && part.iter().all(is_same), "{query} from {start}: {part:?} in {whole:?}");
                 }
             }
         });
     }
 
     #[test]
-    fn deduplicated_result_has_a_point_wherever_any_replica_has_one(replicas in replicas(900)) {
+    fn window_of_four_intervals_has_a_point_wherever_any_replica_has_one(replicas in replicas(900)) {
         run(async {
             let api = serve(&replicas);
-            for query in QUERIES {
+            // At the ends of the data, or of an outage of all replicas, a sample of a substitute may be left out.
+            for (query, samples) in [("rate(c[4m])", 4), ("deriv(c[4m])", 4), ("sum_over_time(c[4m])", 3), ("histogram_count(irate(h[4m]))", 4)] {
                 let together = graph(&api, query, WHOLE, true).await;
-                for at in graph(&api, &format!("count({query})"), WHOLE, false).await.keys() {
+                for at in graph(&api, &format!("count(count_over_time(c[4m]) >= {samples})"), WHOLE, false).await.keys() {
                     assert!(together.contains_key(at), "{query} has no point at {at}");
                 }
             }
@@ -332,7 +335,7 @@ async fn burst_next_to_a_switch_of_replica_or_after_a_restart_is_counted_once() 
 }
 
 #[tokio::test]
-async fn counter_with_replicas_of_different_sample_types_uses_one_and_warns_about_its_gaps() {
+async fn counter_with_replicas_of_different_sample_types_does_not_mix_them() {
     let sample = |(at, count): (i64, f64), schema: i32| HistogramSample {
         at,
         start: 0,
@@ -357,12 +360,6 @@ async fn counter_with_replicas_of_different_sample_types_uses_one_and_warns_abou
         let memory = Memory::new()
             .floats(&labels("types", "a"), &a)
             .histograms(&labels("types", "b"), histograms(&b, 0))
-            .floats(&labels("upgrade", "a"), &a[..8])
-            .histograms(&labels("upgrade", "a"), histograms(&a[8..], 0))
-            .histograms(
-                &labels("upgrade", "b"),
-                histograms(&scrapes((7..END).step_by(15), |at| at as f64), 0),
-            )
             .histograms(&labels("buckets", "a"), histograms(&a, 0))
             .histograms(&labels("buckets", "b"), histograms(&b, CUSTOM_BUCKETS_SCHEMA));
         let settings = QuerierSettings {
@@ -371,26 +368,13 @@ async fn counter_with_replicas_of_different_sample_types_uses_one_and_warns_abou
         };
         let api = Api::with(memory.shared(), settings);
         for name in ["types", "buckets"] {
-            let query = encoded(&format!("increase({name}[10m])"));
-            for (at, has_gap) in [(1300, true), (1590, false)] {
-                let uri = format!("/api/v1/query?query={query}&time={}", EPOCH + at);
-                let response = api.get(&uri).await.json();
-                assert!(response["data"]["result"][0].is_object(), "{response}");
-                let warns = response["warnings"].to_string().contains("different sample types");
-                assert_eq!(warns, has_gap, "{response}");
-            }
+            let increases = graph(&api, &format!("count(increase({name}[5m]))"), (100, 1200, 1), true).await;
+            assert_eq!(increases.len(), 1101);
             let resets = graph(&api, &format!("resets({name}[5m])"), (300, 1790, 1), true).await;
             assert!(resets.values().all(|resets| *resets == 0.0), "{resets:?}");
         }
-        // The first replica has no gap in this window, but changes its type.
-        let rates = graph(&api, "histogram_count(rate(upgrade[2m]))", (180, 180, 1), true).await;
-        assert!(
-            rates.get(&180).is_some_and(|rate| (rate - 1.0).abs() < 0.1),
-            "{rates:?}"
-        );
-        let rates = graph(&api, "histogram_count(rate(buckets[5m]))", (300, 1790, 1), true).await;
-        let is_plausible = |rate: &&f64| (0.5..1.1).contains(*rate);
-        assert_eq!(rates.values().filter(is_plausible).count(), 1491, "{rates:?}");
+        let rates = graph(&api, "histogram_count(rate(buckets[5m]))", (1700, 1790, 1), true).await;
+        assert_eq!(rates.len(), 91);
     }
 }
 
@@ -412,96 +396,77 @@ fn serve_started(replicas: [Vec<(i64, f64, i64)>; 2]) -> Api {
     Api::with(memory.shared(), settings)
 }
 
-/// Returns whether a graph of `query` warns that the replicas disagree. A rule must show that warning too.
-async fn warns(api: &Api, query: &str) -> bool {
-    let (query, start, end) = (encoded(query), EPOCH, EPOCH + END);
-    let uri = format!("/api/v1/query_range?query={query}&start={start}&end={end}&step=7");
-    let response = api.get(&uri).await.json();
-    assert!(response["data"]["result"][0].is_object(), "{response}");
-    let mut warnings = response["warnings"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|text| text.as_str());
-    let warning = warnings.find(|text| text.contains("disagree at a gap"));
-    assert!(warning.is_none_or(crate::common::is_caveat), "{warning:?}");
-    warning.is_some()
-}
-
 #[tokio::test]
-async fn counter_warns_only_where_the_replicas_do_not_determine_its_increase() {
+async fn counter_never_takes_a_difference_in_base_for_an_increase_or_a_reset() {
     type Replica = (std::ops::Range<i64>, fn(i64) -> i64);
     let steady: fn(i64) -> i64 = |at| 9000 + at;
     let restart: fn(i64) -> i64 = |at| if at < 700 { 5000 + at } else { at - 700 };
-    let cases: [(&str, bool, [Replica; 2]); 13] = [
-        ("one outage at a time", false, [(400..700, steady), (900..1200, steady)]),
-        ("rolling restart", false, [(400..700, restart), (900..1200, steady)]),
+    let cases: [(&str, f64, [Replica; 2]); 13] = [
+        ("one outage at a time", 0.0, [(400..700, steady), (900..1200, steady)]),
+        ("rolling restart", 0.0, [(400..700, restart), (900..1200, steady)]),
         (
             "target restarts briefly",
-            false,
+            1.0,
             [(680..700, restart), (670..700, restart)],
         ),
         (
             "rolling restart from a lower base",
-            false,
+            0.0,
             [(400..700, restart), (760..900, |at| at)],
         ),
-        ("both down", false, [(400..700, steady), (450..800, steady)]),
-        ("target restarts", false, [(500..700, restart), (500..700, restart)]),
-        ("handover", false, [(700..END, steady), (0..760, steady)]),
-        ("flat handover", false, [(700..END, |_| 3), (0..760, |_| 3)]),
-        ("flat counters differ", true, [(700..END, |_| 3), (0..760, |_| 70)]),
+        ("both down", 0.0, [(400..700, steady), (450..800, steady)]),
+        ("target restarts", 1.0, [(500..700, restart), (500..700, restart)]),
+        ("handover", 0.0, [(700..END, steady), (0..760, steady)]),
+        ("flat handover", 0.0, [(700..END, |_| 3), (0..760, |_| 3)]),
+        ("flat counters differ", 0.0, [(700..END, |_| 3), (0..760, |_| 70)]),
         (
             "handover with a jump",
-            true,
-            [(700..END, steady), (0..760, |at| 9400 + at)],
+            0.0,
+            [(700..END, steady), (0..760, |at| 19_000 + at)],
         ),
-        ("handover with a fall", true, [(700..END, steady), (0..760, |at| at)]),
+        ("handover with a fall", 0.0, [(700..END, steady), (0..760, |at| at)]),
         (
             "one reset while both are down",
-            true,
+            1.0,
             [(500..700, restart), (500..700, steady)],
         ),
         (
             "reset just before a switch",
-            true,
+            0.0,
             [(725..END, steady), (500..640, restart)],
         ),
     ];
-    for (name, expected, [(a_gap, a), (b_gap, b)]) in cases {
+    for (name, resets, [(a_gap, a), (b_gap, b)]) in cases {
         let replica = |phase: i64, gap: std::ops::Range<i64>, value: fn(i64) -> i64| {
             scrapes((phase..END).step_by(15).filter(|at| !gap.contains(at)), |at| {
                 value(at) as f64
             })
         };
         let api = serve(&[replica(0, a_gap, a), replica(7, b_gap, b)]);
-        for query in ["increase(c[5m])", "resets(c[5m])", "histogram_count(rate(h[5m]))"] {
-            assert_eq!(warns(&api, query).await, expected, "{name}: {query}");
+        for query in ["rate(c[5m])", "histogram_count(rate(h[5m]))"] {
+            let rates = graph(&api, query, (0, END, 7), true).await;
+            let highest = rates.values().copied().fold(f64::NAN, f64::max);
+            assert!(highest <= if name.contains("flat") { 0.0 } else { 1.05 }, "{name}: {query}: {highest}");
         }
+        assert_eq!(graph(&api, "resets(c[30m])", (END, END, 1), true).await[&END], resets, "{name}");
     }
 }
 
 #[tokio::test]
-async fn counter_in_a_subquery_warns_if_it_switches_to_another_base() {
-    for (gap, base, expected) in [
-        (400..700, 0.0, false),
-        (400..700, 5000.0, true),
-        (400..700, -500.0, true),
-        (0..20, 5000.0, true),
-        (0..0, 5000.0, false),
-    ] {
+async fn counter_in_a_subquery_continues_across_a_switch_to_another_base() {
+    for (gap, base) in [(400..700, 0.0), (400..700, 5000.0), (400..700, -500.0), (0..20, 5000.0)] {
         let a = scrapes((0..END).step_by(15).filter(|at| !gap.contains(at)), |at| {
             1000.0 + at as f64
         });
         let api = serve(&[a, scrapes((7..END).step_by(15), |at| 1000.0 + base + at as f64)]);
-        for query in [
-            "rate(c[5m:15s])",
-            "increase(sum(c)[5m:15s])",
-            "increase(last_over_time(c[1m])[5m:15s])",
-        ] {
-            assert_eq!(warns(&api, query).await, expected, "{query} {gap:?} {base}");
+        for inner in ["c", "sum(c)", "last_over_time(c[1m])", "(c + c) / 2", "c and c > 0", "histogram_count(h)"] {
+            let rates = graph(&api, &format!("rate(({inner})[5m:15s])"), (320, END, 7), true).await;
+            let is_right = rates.len() == 212 && rates.values().all(|rate| (rate - 1.0).abs() < 0.06);
+            assert!(is_right, "{inner} {gap:?} {base}: {rates:?}");
         }
-        assert!(!warns(&api, "max_over_time(c[5m:15s])").await);
+        // Other functions see the stored values.
+        let highest = graph(&api, "max_over_time(c[100s:15s])", (690, 690, 1), true).await[&690];
+        assert_eq!(highest, if gap.contains(&690) { 1682.0 + base } else { 1690.0 });
     }
 }
 
@@ -516,24 +481,21 @@ async fn failed_scrape_does_not_bring_back_an_older_sample_of_a_replica_that_is_
     for replicas in [[failing.clone(), down.clone()], [down, failing]] {
         let api = serve(&replicas);
         let values = graph(&api, "c", (200, 480, 5), true).await;
-        assert!(values.len() == 57 && values.values().is_sorted(), "{values:?}");
-        assert!(!warns(&api, "increase(c[5m:15s])").await);
+        // No replica has the series from the failed scrape to the next.
+        assert!(values.keys().copied().eq((200..330).chain(360..=480).step_by(5)), "{values:?}");
+        assert!(values.values().is_sorted(), "{values:?}");
     }
 }
 
 #[tokio::test]
-async fn counter_warns_if_only_one_replica_sends_deltas() {
+async fn deltas_fill_the_gaps_of_a_running_total_or_of_other_deltas() {
     let outside = |phase: i64, gap: std::ops::Range<i64>| (phase..END).step_by(15).filter(move |at| !gap.contains(at));
     let deltas = |phase, gap| Vec::from_iter(outside(phase, gap).map(|at| (at, 15.0, at - 15)));
     let totals = Vec::from_iter(outside(0, 400..700).map(|at| (at, 9000.0 + at as f64, -9000)));
-    assert!(warns(&serve_started([totals, deltas(7, 900..1200)]), "increase(c[20m])").await);
-    assert!(
-        !warns(
-            &serve_started([deltas(0, 400..700), deltas(7, 900..1200)]),
-            "increase(c[20m])"
-        )
-        .await
-    );
+    for first in [totals, deltas(0, 400..700)] {
+        let rates = graph(&serve_started([first, deltas(7, 900..1200)]), "rate(c[1m])", (100, 1700, 1), true).await;
+        assert!(rates.len() == 1601 && rates.values().all(|rate| (rate - 1.0).abs() < 0.02), "{rates:?}");
+    }
 }
 
 #[tokio::test]

@@ -4,11 +4,12 @@ use crate::common::{Held, Memory, NOW, api::Api, collect};
 use model::{
     matcher::Matcher,
     sample::{STALE_NAN, SampleBuffer, is_stale},
-    select::{Samples, SelectRequest},
+    select::{Reading, Samples, SelectRequest},
     time::{TimeRange, Timestamp},
 };
 use proptest::prelude::*;
-use querier::{Dedup, QuerierSettings, ReadOptions, dedup::gap_fill::ReplicaSamples};
+use querier::{Dedup, QuerierSettings, ReadOptions};
+use storage::replicas::Merged;
 use serde_json::json;
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ fn read(replicas: &[SampleBuffer], range: TimeRange) -> SampleBuffer {
         .map(|samples| Box::new(Held(samples.clone())) as Box<dyn Samples>)
         .collect();
     let mut joined = SampleBuffer::default();
-    ReplicaSamples::new(parts).read(range, &mut joined).unwrap();
+    Merged::of(parts, Reading::Values, range).read(range, &mut joined).unwrap();
     assert!(joined.timestamps.is_sorted_by(|a, b| a < b), "{:?}", joined.timestamps);
     joined
 }

@@ -103,7 +103,7 @@ fn ha_replicas_are_merged_when_deduplication_is_configured() {
     let mut world = World::new();
     world.settings.deduplication = Some(Deduplication {
         labels: vec!["replica".to_owned()],
-        merge: |mut replicas| replicas.remove(0),
+        reduction: Reduction::Merge(|mut replicas| replicas.remove(0)),
     });
     for (replica, minute) in [("a", 0), ("b", 1)] {
         let minutes = || [minute, minute + 2].into_iter();
@@ -131,74 +131,35 @@ fn ha_replicas_are_merged_when_deduplication_is_configured() {
 }
 
 #[test]
-fn ha_replicas_are_not_merged_if_a_counter_would_jump_at_a_block_boundary() {
-    use model::select::{Chunk, Samples, SelectError, WindowReader, WindowedSamples};
-    /// Mimics query deduplication: uses the first replica's samples, and the others' at the remaining timestamps.
-    struct Filled(Vec<Box<dyn Samples>>);
-    impl Samples for Filled {
-        fn read(&self, range: TimeRange, out: &mut model::sample::SampleBuffer) -> Result<(), SelectError> {
-            let mut points = std::collections::BTreeMap::new();
-            for replica in self.0.iter().rev() {
-                let mut own = model::sample::SampleBuffer::default();
-                replica.read(range, &mut own)?;
-                points.extend(own.timestamps.into_iter().zip(own.values));
-            }
-            points.into_iter().for_each(|(at, value)| out.push_float(at, value));
-            Ok(())
-        }
-        fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
-            unreachable!("the compactor reads samples")
-        }
-        fn windowed(&self) -> Option<&dyn WindowedSamples> {
-            Some(self)
-        }
-    }
-    impl WindowedSamples for Filled {
-        fn open(&self, _: TimeRange) -> Result<Box<dyn WindowReader>, SelectError> {
-            unreachable!("the compactor reads samples")
-        }
-    }
-    // Each case: the minutes of the second block in which replica `a` is down, its counter's increase per minute, and
-    // whether the replicas are merged.
-    for (down, speed, is_merged) in [
-        (30..60, 0.5, true),
-        (100..120, 1.0, true),
-        (100..120, 0.5, false),
-        (0..120, 0.5, false),
-    ] {
-        let mut world = World::new();
-        world.settings.downsample = false;
-        world.settings.deduplication = Some(Deduplication {
-            labels: vec!["ha".to_owned()],
-            merge: |replicas| Box::new(Filled(replicas)),
-        });
-        let mut last = None;
-        for hour in [0, 2] {
-            let minutes = Vec::from_iter((0..120).filter(|minute| hour == 0 || !down.contains(minute)));
-            let series = if minutes.is_empty() {
-                "__name__=up"
-            } else {
-                "__name__=jobs_total"
-            };
-            let minutes = if minutes.is_empty() { vec![0] } else { minutes };
-            world.upload(hour, "sidecar ha=a z=z", &[series], minutes.into_iter(), |at| {
-                1e6 + speed * at as f64
-            });
-            last = Some(
-                world.upload(hour, "sidecar ha=b z=z", &["__name__=jobs_total"], 0..120, |at| {
-                    at as f64
-                }),
-            );
-            world.compact();
-        }
-        let mark: Option<NoCompactMark> = block_on(read_mark(&*world.bucket, last.unwrap())).unwrap();
-        assert_eq!(
-            (mark.is_none(), world.blocks().len() == 1),
-            (is_merged, is_merged),
-            "{down:?} {speed}"
-        );
-        assert_eq!(world.compact(), Report::default());
-    }
+fn thinning_keeps_labels_and_values_and_only_the_samples_that_queries_read() {
+    let mut world = World::new();
+    world.settings.downsample = false;
+    world.settings.deduplication = Some(Deduplication {
+        labels: vec!["ha".to_owned(), "prometheus_replica".to_owned()],
+        reduction: Reduction::Thin,
+    });
+    let first = || (0..120).filter(|minute| *minute != 30);
+    world.upload(0, "sidecar ha=a z=z", &["m=a", "ha=db1 m=b", "ha=db2 m=b"], first(), |_| 1.0);
+    world.upload(0, "sidecar ha=b z=z", &["m=a"], 0..120, |_| 1.0);
+    let pods = ["0", "1", "shard-1-0"].map(|pod| format!("m=c prometheus_replica=prometheus-k-{pod}"));
+    world.upload(0, "sidecar z=z", &pods.each_ref().map(String::as_str), 0..120, |_| 1.0);
+    world.compact();
+    let minutes = |(labels, samples): (String, Vec<(i64, f64)>)| {
+        assert!(samples.iter().all(|(_, value)| *value == 1.0));
+        (labels, Vec::from_iter(samples.iter().map(|(at, _)| at / 60_000)))
+    };
+    let found = std::collections::BTreeMap::from_iter(world.query("t").into_iter().map(minutes));
+    let expected: [(&str, Vec<i64>); 7] = [
+        (r#"{ha="a", m="a", z="z"}"#, first().collect()),
+        (r#"{ha="b", m="a", z="z"}"#, (0..=10).chain(20..=40).chain(109..120).collect()),
+        (r#"{exported_ha="db1", ha="a", m="b", z="z"}"#, first().collect()),
+        (r#"{exported_ha="db2", ha="a", m="b", z="z"}"#, first().collect()),
+        (r#"{m="c", prometheus_replica="prometheus-k-0", z="z"}"#, (0..120).collect()),
+        (r#"{m="c", prometheus_replica="prometheus-k-1", z="z"}"#, (0..=10).chain(109..120).collect()),
+        (r#"{m="c", prometheus_replica="prometheus-k-shard-1-0", z="z"}"#, (0..120).collect()),
+    ];
+    assert_eq!(found, expected.map(|(labels, minutes)| (labels.to_owned(), minutes)).into());
+    assert_eq!((world.blocks().len(), world.compact()), (1, Report::default()));
 }
 
 #[test]

@@ -148,7 +148,7 @@ fn partitions_are_united_unless_each_can_merge_its_ha_replicas_alone() {
         let mut world = divided_world();
         world.settings.deduplication = Some(Deduplication {
             labels: vec![label.to_owned()],
-            merge: |mut replicas| replicas.remove(0),
+            reduction: Reduction::Merge(|mut replicas| replicas.remove(0)),
         });
         world.compact();
         assert_eq!(raw_blocks(&world).len(), blocks, "{label}");
@@ -173,7 +173,7 @@ fn series_in_different_partitions_are_not_taken_for_ha_replicas() {
         let mut world = World::new();
         world.settings.deduplication = Some(Deduplication {
             labels: vec!["replica".to_owned()],
-            merge: |mut replicas| replicas.remove(0),
+            reduction: Reduction::Merge(|mut replicas| replicas.remove(0)),
         });
         for (index, labels, value) in [(0, "m=lag replica=db1", 1.0), (1, "m=lag replica=db2", second)] {
             world.partition = Partition::all("t", Vec::new()).with_prefix(1, index);
