@@ -312,7 +312,9 @@ pub(crate) fn join_replicas(
     let counter = adjusts_counters(&hints.function);
     match dedup {
         // Apply the penalty algorithm even to a counter with one replica, because Thanos removes its resets too.
-        Dedup::Penalty if counter || replicas.len() > 1 => Box::new(PenaltySamples::new(replicas, counter, hints.lead_ms)),
+        Dedup::Penalty if counter || replicas.len() > 1 => {
+            Box::new(PenaltySamples::new(replicas, counter, hints.lead_ms))
+        }
         _ => Merged::of(replicas, hints.reading, range),
     }
 }

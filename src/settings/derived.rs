@@ -8,15 +8,12 @@ use super::{
 use anyhow::ensure;
 use config::{Role, Secret};
 use model::env::Env;
-use querier::{
-    dedup::by_penalty,
-    frontend::FrontendSettings,
-};
+use querier::{dedup::by_penalty, frontend::FrontendSettings};
 use std::{net::IpAddr, time::Duration};
 use storage::{
     block::BlockFormat,
     compact::{CompactorSettings, Deduplication, Reduction},
- merge::MergedSamples,
+    merge::MergedSamples,
 };
 
 /// The compactor's directory inside the data directory.

@@ -23,6 +23,7 @@ mod ledger;
 mod long_term;
 mod metrics;
 mod migration;
+mod pairs;
 mod peers;
 mod protocols;
 mod released;

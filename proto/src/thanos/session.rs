@@ -6,7 +6,10 @@ use bytes::Bytes;
 use model::{
     error::Warning,
     matcher::{MatchOp, Matcher},
-    select::{BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Margin, Reading, Lineage, Resolution, SelectError, SelectRequest},
+    select::{
+        BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Lineage, Margin, Reading, Resolution, SelectError,
+        SelectRequest,
+    },
     time::TimeRange,
     trace::{self, BucketUsage},
 };
@@ -216,7 +219,11 @@ impl Read {
                 labels: margin.labels.into(),
             }),
             hints: Hints {
-                reading: if self.is_counter { Reading::Counter } else { Reading::of(&self.function) },
+                reading: if self.is_counter {
+                    Reading::Counter
+                } else {
+                    Reading::of(&self.function)
+                },
                 step_ms: self.step_ms,
                 range_ms: self.range_ms,
                 lead_ms: self.lead_ms,

@@ -186,7 +186,9 @@ impl Estimates for Downsampling {
         let message = decode::<Downsampled>(encountered)?;
         self.fallback_ms.fetch_max(message.fallback_ms, Ordering::Relaxed);
         self.is_rough.fetch_or(message.is_rough, Ordering::Relaxed);
-        self.flaws.lock().extend(message.flaws.into_iter().filter_map(Flaw::named));
+        self.flaws
+            .lock()
+            .extend(message.flaws.into_iter().filter_map(Flaw::named));
         Ok(())
     }
 }

@@ -702,7 +702,9 @@ fn downsampled_counter_does_not_jump_when_switching_to_a_replica_with_different_
         let samples = |points| Box::new(ChunkSamples::new(stored(points, 0), "test".into())) as Box<dyn Samples>;
         let (joined, mut out) = (vec![samples(&points[..60]), samples(&later)], SampleBuffer::default());
         let range = TimeRange::new(0, 2 * HOUR);
-        Merged::of(joined, Reading::Counter, TimeRange::ALL).read(range, &mut out).unwrap();
+        Merged::of(joined, Reading::Counter, TimeRange::ALL)
+            .read(range, &mut out)
+            .unwrap();
         assert!(
             (increase(&out.values) - 1190.0).abs() <= 10.0,
             "{base}: {}",

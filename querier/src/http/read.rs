@@ -295,8 +295,8 @@ fn encode_batch(
             return Ok(None);
         }
         if !buffer.is_empty() {
- encoder.series(&series.labels, &buffer);
-}
+            encoder.series(&series.labels, &buffer);
+        }
         // Claim twice the size: the encoding is copied when its result ends, and again when it is compressed.
         claim.set(2 * encoder.held_bytes()).map_err(no_room)?;
     }

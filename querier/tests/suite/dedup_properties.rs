@@ -446,9 +446,16 @@ async fn counter_never_takes_a_difference_in_base_for_an_increase_or_a_reset() {
         for query in ["rate(c[5m])", "histogram_count(rate(h[5m]))"] {
             let rates = graph(&api, query, (0, END, 7), true).await;
             let highest = rates.values().copied().fold(f64::NAN, f64::max);
-            assert!(highest <= if name.contains("flat") { 0.0 } else { 1.05 }, "{name}: {query}: {highest}");
+            assert!(
+                highest <= if name.contains("flat") { 0.0 } else { 1.05 },
+                "{name}: {query}: {highest}"
+            );
         }
-        assert_eq!(graph(&api, "resets(c[30m])", (END, END, 1), true).await[&END], resets, "{name}");
+        assert_eq!(
+            graph(&api, "resets(c[30m])", (END, END, 1), true).await[&END],
+            resets,
+            "{name}"
+        );
     }
 }
 
@@ -459,7 +466,14 @@ async fn counter_in_a_subquery_continues_across_a_switch_to_another_base() {
             1000.0 + at as f64
         });
         let api = serve(&[a, scrapes((7..END).step_by(15), |at| 1000.0 + base + at as f64)]);
-        for inner in ["c", "sum(c)", "last_over_time(c[1m])", "(c + c) / 2", "c and c > 0", "histogram_count(h)"] {
+        for inner in [
+            "c",
+            "sum(c)",
+            "last_over_time(c[1m])",
+            "(c + c) / 2",
+            "c and c > 0",
+            "histogram_count(h)",
+        ] {
             let rates = graph(&api, &format!("rate(({inner})[5m:15s])"), (320, END, 7), true).await;
             let is_right = rates.len() == 212 && rates.values().all(|rate| (rate - 1.0).abs() < 0.06);
             assert!(is_right, "{inner} {gap:?} {base}: {rates:?}");
@@ -482,7 +496,10 @@ async fn failed_scrape_does_not_bring_back_an_older_sample_of_a_replica_that_is_
         let api = serve(&replicas);
         let values = graph(&api, "c", (200, 480, 5), true).await;
         // No replica has the series from the failed scrape to the next.
-        assert!(values.keys().copied().eq((200..330).chain(360..=480).step_by(5)), "{values:?}");
+        assert!(
+            values.keys().copied().eq((200..330).chain(360..=480).step_by(5)),
+            "{values:?}"
+        );
         assert!(values.values().is_sorted(), "{values:?}");
     }
 }
@@ -493,8 +510,17 @@ async fn deltas_fill_the_gaps_of_a_running_total_or_of_other_deltas() {
     let deltas = |phase, gap| Vec::from_iter(outside(phase, gap).map(|at| (at, 15.0, at - 15)));
     let totals = Vec::from_iter(outside(0, 400..700).map(|at| (at, 9000.0 + at as f64, -9000)));
     for first in [totals, deltas(0, 400..700)] {
-        let rates = graph(&serve_started([first, deltas(7, 900..1200)]), "rate(c[1m])", (100, 1700, 1), true).await;
-        assert!(rates.len() == 1601 && rates.values().all(|rate| (rate - 1.0).abs() < 0.02), "{rates:?}");
+        let rates = graph(
+            &serve_started([first, deltas(7, 900..1200)]),
+            "rate(c[1m])",
+            (100, 1700, 1),
+            true,
+        )
+        .await;
+        assert!(
+            rates.len() == 1601 && rates.values().all(|rate| (rate - 1.0).abs() < 0.02),
+            "{rates:?}"
+        );
     }
 }
 

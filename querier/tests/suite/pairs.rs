@@ -12,8 +12,8 @@ use model::{
 };
 use proptest::prelude::*;
 use querier::QuerierSettings;
-use storage::replicas::Merged;
 use serde_json::json;
+use storage::replicas::Merged;
 
 const INTERVAL: i64 = 15_000;
 /// The maximum delay of a scrape's start, in milliseconds. `LATENCY_MAX` is the maximum delay of its response.

@@ -9,9 +9,9 @@ use model::{
 };
 use proptest::prelude::*;
 use querier::{Dedup, QuerierSettings, ReadOptions};
-use storage::replicas::Merged;
 use serde_json::json;
 use std::sync::Arc;
+use storage::replicas::Merged;
 
 /// The scrape interval of the tests.
 const INTERVAL: i64 = 15_000;
@@ -36,7 +36,9 @@ fn read(replicas: &[SampleBuffer], range: TimeRange) -> SampleBuffer {
         .map(|samples| Box::new(Held(samples.clone())) as Box<dyn Samples>)
         .collect();
     let mut joined = SampleBuffer::default();
-    Merged::of(parts, Reading::Values, range).read(range, &mut joined).unwrap();
+    Merged::of(parts, Reading::Values, range)
+        .read(range, &mut joined)
+        .unwrap();
     assert!(joined.timestamps.is_sorted_by(|a, b| a < b), "{:?}", joined.timestamps);
     joined
 }

@@ -19,7 +19,12 @@ use crate::{
     index::ChunkRef,
     merge::SeriesMerge,
 };
-use model::{env::Fs, label::Labels, select::{Chunk, replicas::kept_value}, time::TimeRange};
+use model::{
+    env::Fs,
+    label::Labels,
+    select::{Chunk, replicas::kept_value},
+    time::TimeRange,
+};
 use std::{
     borrow::Cow,
     collections::BTreeSet,
@@ -111,8 +116,14 @@ impl Build {
         (self.inputs.iter()).for_each(|block| history.extend(ReplicaHistory::of(&block.meta)));
         let inherited = history.external.clone();
         let is_external = |name: &&String| self.inputs.iter().any(|block| block.visible.get(name).is_some());
-        history.external.extend(self.replica_labels().iter().filter(is_external).cloned());
-        let mut attempt = Attempt { build: self, history, thinning: None };
+        history
+            .external
+            .extend(self.replica_labels().iter().filter(is_external).cloned());
+        let mut attempt = Attempt {
+            build: self,
+            history,
+            thinning: None,
+        };
         if self.thins() {
             attempt.thinning = Some(attempt.repeat(Attempt::survey)?);
             attempt.history.external = inherited;
@@ -187,14 +198,21 @@ impl Attempt<'_> {
             if metrics.is_empty() {
                 return Ok(result);
             }
-            tracing::warn!(?metrics, "series that differ in a replica label are not HA replicas, and keep the label");
+            tracing::warn!(
+                ?metrics,
+                "series that differ in a replica label are not HA replicas, and keep the label"
+            );
             self.history.distinct_metrics.append(&mut metrics);
         }
     }
 
     /// The replica labels that this pass removes.
     fn removed_labels(&self) -> &[String] {
-        if self.thinning.is_some() { &[] } else { self.replica_labels() }
+        if self.thinning.is_some() {
+            &[]
+        } else {
+            self.replica_labels()
+        }
     }
 
     /// Builds the new block's `meta.json`.
@@ -390,7 +408,9 @@ impl Attempt<'_> {
                 Some((name, kept_value(name, value)?))
             });
             let shared = labels.without(|name| self.is_replica_label(&labels, name));
-            labels = shard.into_iter().fold(shared, |shared, (name, value)| shared.with(name, value));
+            labels = shard
+                .into_iter()
+                .fold(shared, |shared, (name, value)| shared.with(name, value));
         }
         match &self.relabel {
             Some(relabel) => relabel(&labels).filter(|labels| !labels.is_empty()),
@@ -547,8 +567,8 @@ impl Attempt<'_> {
 
     fn read_part(&self, mut entry: Entry, view: &mut View<'_>, bytes: &mut usize) -> Result<Part, CompactError> {
         if let Some(thinning) = &self.thinning {
- thinning.apply((entry.input, entry.id), &mut entry.removed);
-}
+            thinning.apply((entry.input, entry.id), &mut entry.removed);
+        }
         let mut chunks = Vec::with_capacity(entry.chunks.len());
         *bytes += ENTRY_BYTES;
         // Downsampling reads columns of aggregates, but merging does not.

@@ -97,7 +97,8 @@ pub(super) fn carry(
                 let mut read = File::new(fs, block, EXEMPLARS_FILE, salvage).exemplars(page)?;
                 extras::remove_exemplars(&mut read, |labels| block.filter.intervals(labels));
                 let renamed = |series: ExemplarSeries| {
-                    let labels = rename(block, &series.labels).filter(|labels| labels.stable_hash() % passes == pass)?;
+                    let labels =
+                        rename(block, &series.labels).filter(|labels| labels.stable_hash() % passes == pass)?;
                     Some(ExemplarSeries { labels, ..series })
                 };
                 all.extend(read.into_iter().filter_map(renamed));

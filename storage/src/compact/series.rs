@@ -57,7 +57,10 @@ pub(super) struct Relations {
 /// Returns the rank of each part's HA replica, starting at 0.
 pub(super) fn rank_replicas(parts: &[Part]) -> Vec<usize> {
     let replicas = BTreeSet::from_iter(parts.iter().map(|part| &part.replica));
-    parts.iter().map(|part| replicas.range::<&Vec<String>, _>(..&part.replica).count()).collect()
+    parts
+        .iter()
+        .map(|part| replicas.range::<&Vec<String>, _>(..&part.replica).count())
+        .collect()
 }
 
 /// Returns the chunks of each HA replica, in order of preference.

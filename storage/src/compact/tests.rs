@@ -139,7 +139,13 @@ fn thinning_keeps_labels_and_values_and_only_the_samples_that_queries_read() {
         reduction: Reduction::Thin,
     });
     let first = || (0..120).filter(|minute| *minute != 30);
-    world.upload(0, "sidecar ha=a z=z", &["m=a", "ha=db1 m=b", "ha=db2 m=b"], first(), |_| 1.0);
+    world.upload(
+        0,
+        "sidecar ha=a z=z",
+        &["m=a", "ha=db1 m=b", "ha=db2 m=b"],
+        first(),
+        |_| 1.0,
+    );
     world.upload(0, "sidecar ha=b z=z", &["m=a"], 0..120, |_| 1.0);
     let pods = ["0", "1", "shard-1-0"].map(|pod| format!("m=c prometheus_replica=prometheus-k-{pod}"));
     world.upload(0, "sidecar z=z", &pods.each_ref().map(String::as_str), 0..120, |_| 1.0);
@@ -151,14 +157,29 @@ fn thinning_keeps_labels_and_values_and_only_the_samples_that_queries_read() {
     let found = std::collections::BTreeMap::from_iter(world.query("t").into_iter().map(minutes));
     let expected: [(&str, Vec<i64>); 7] = [
         (r#"{ha="a", m="a", z="z"}"#, first().collect()),
-        (r#"{ha="b", m="a", z="z"}"#, (0..=10).chain(20..=40).chain(109..120).collect()),
+        (
+            r#"{ha="b", m="a", z="z"}"#,
+            (0..=10).chain(20..=40).chain(109..120).collect(),
+        ),
         (r#"{exported_ha="db1", ha="a", m="b", z="z"}"#, first().collect()),
         (r#"{exported_ha="db2", ha="a", m="b", z="z"}"#, first().collect()),
-        (r#"{m="c", prometheus_replica="prometheus-k-0", z="z"}"#, (0..120).collect()),
-        (r#"{m="c", prometheus_replica="prometheus-k-1", z="z"}"#, (0..=10).chain(109..120).collect()),
-        (r#"{m="c", prometheus_replica="prometheus-k-shard-1-0", z="z"}"#, (0..120).collect()),
+        (
+            r#"{m="c", prometheus_replica="prometheus-k-0", z="z"}"#,
+            (0..120).collect(),
+        ),
+        (
+            r#"{m="c", prometheus_replica="prometheus-k-1", z="z"}"#,
+            (0..=10).chain(109..120).collect(),
+        ),
+        (
+            r#"{m="c", prometheus_replica="prometheus-k-shard-1-0", z="z"}"#,
+            (0..120).collect(),
+        ),
     ];
-    assert_eq!(found, expected.map(|(labels, minutes)| (labels.to_owned(), minutes)).into());
+    assert_eq!(
+        found,
+        expected.map(|(labels, minutes)| (labels.to_owned(), minutes)).into()
+    );
     assert_eq!((world.blocks().len(), world.compact()), (1, Report::default()));
 }
 

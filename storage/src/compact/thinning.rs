@@ -17,7 +17,8 @@ impl Thinning {
             let decoded = replicas.into_iter().map(|chunks| read(&*samples_of(chunks)));
             let spans = unread(decoded.collect::<Result<_, _>>()?, block);
             let substitutes = parts.iter().zip(rank_replicas(parts)).filter(|(_, rank)| *rank > 0);
-            self.0.extend(substitutes.map(|(part, _)| ((part.input, part.id), spans.clone())));
+            self.0
+                .extend(substitutes.map(|(part, _)| ((part.input, part.id), spans.clone())));
         }
         Ok(())
     }
@@ -32,7 +33,10 @@ impl Thinning {
 /// Adds those of a block's `external` labels that are replica labels to a series. A series label of the same name gets
 /// the prefix `exported_`, as in Prometheus.
 pub(super) fn with_replica(mut labels: Labels, external: &Labels, replica_labels: &[String]) -> Labels {
-    for (name, value) in external.iter().filter(|(name, _)| replica_labels.iter().any(|label| label == name)) {
+    for (name, value) in external
+        .iter()
+        .filter(|(name, _)| replica_labels.iter().any(|label| label == name))
+    {
         if let Some(own) = labels.get(name).filter(|own| *own != value) {
             let mut exported = format!("exported_{name}");
             while labels.get(&exported).is_some() {

@@ -5,8 +5,8 @@
 //! continue the one before it, so that `rate` sees neither a false reset nor a false jump.
 
 use super::{
- part::{AggregateChunk, Piece, within},
- run::Run,
+    part::{AggregateChunk, Piece, within},
+    run::Run,
 };
 use crate::chunk::{ChunkError, windows::window_of};
 use model::{
@@ -147,7 +147,9 @@ fn float_offset(last: &LastFloat<'_>, run: &Run<'_>, index: usize) -> Result<f64
         return Ok(written + (after - total) - if after >= before { before } else { 0.0 });
     }
     let elapsed = run.samples.timestamps[index].saturating_sub(last_time);
-    let estimate = run.increase(index, elapsed).or_else(|| last.run.increase(last.index + 1, elapsed));
+    let estimate = run
+        .increase(index, elapsed)
+        .or_else(|| last.run.increase(last.index + 1, elapsed));
     let unknown = (total - before.unwrap_or(last.run.samples.values[last.index])).max(0.0);
     Ok(written + estimate.unwrap_or(unknown) - total)
 }

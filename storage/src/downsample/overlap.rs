@@ -74,15 +74,25 @@ impl Overlapping {
     /// [`Self::add_chunks`] for the chunks of one block.
     pub(crate) fn add_origin(&mut self, replica: usize, origin: usize, chunks: &[Chunk]) {
         self.chunks.extend(AggregateChunk::all(chunks, replica, origin));
-        self.raw_chunks.resize(self.raw_chunks.len().max(replica + 1), Vec::new());
+        self.raw_chunks
+            .resize(self.raw_chunks.len().max(replica + 1), Vec::new());
         self.raw_chunks[replica].extend(chunks.iter().filter(|chunk| !is_downsampled(chunk)).cloned());
     }
 
     /// Returns the data of one HA replica.
     pub(super) fn only(&self, replica: usize) -> Self {
-        let own = self.chunks.iter().chain(&self.spare).filter(|chunk| chunk.replica == replica);
+        let own = self
+            .chunks
+            .iter()
+            .chain(&self.spare)
+            .filter(|chunk| chunk.replica == replica);
         Self {
-            chunks: own.map(|chunk| AggregateChunk { replica: 0, ..chunk.clone() }).collect(),
+            chunks: own
+                .map(|chunk| AggregateChunk {
+                    replica: 0,
+                    ..chunk.clone()
+                })
+                .collect(),
             raw: Vec::from_iter(self.raw.get(replica).cloned()),
             related: self.related.clone(),
             containing: self.containing.clone(),
@@ -572,7 +582,9 @@ impl Resolved {
 
     /// Whether `piece` covers its whole chunk and none of its windows was amended.
     pub(super) fn is_untouched(&self, piece: &Piece) -> bool {
-        let is_whole = piece.chunk.is_some_and(|chunk| self.all.chunks[chunk].span == piece.span);
+        let is_whole = piece
+            .chunk
+            .is_some_and(|chunk| self.all.chunks[chunk].span == piece.span);
         is_whole && within(&self.amended, piece.span).is_empty()
     }
 }

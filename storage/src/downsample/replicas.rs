@@ -20,7 +20,10 @@ pub(super) fn take_spare(chunks: &mut Vec<AggregateChunk>) -> Result<Vec<Aggrega
     let counts = |chunk: &AggregateChunk| {
         let (mut counts, resolution) = (SampleBuffer::default(), chunk.resolution);
         chunk.read(Projection::Count, TimeRange::ALL, &mut counts)?;
-        let windows = counts.timestamps.into_iter().map(move |at| (window_of(at, resolution).max, resolution));
+        let windows = counts
+            .timestamps
+            .into_iter()
+            .map(move |at| (window_of(at, resolution).max, resolution));
         Ok::<_, ChunkError>(windows.zip(counts.values))
     };
     let mut first = Vec::new();
@@ -52,12 +55,16 @@ impl Resolved {
 
     /// Returns whether the replica changes, or a counter is shifted, where two of `pieces` meet.
     pub(super) fn switches(&self, pieces: &[Piece], raw: &SampleBuffer) -> Result<bool, ChunkError> {
-        let mut replicas = pieces.iter().filter_map(|piece| Some(self.all.chunks[piece.chunk?].replica));
+        let mut replicas = pieces
+            .iter()
+            .filter_map(|piece| Some(self.all.chunks[piece.chunk?].replica));
         let Some(replica) = replicas.next().filter(|_| self.all.raw_chunks.len() > 1) else {
             return Ok(false);
         };
         for (index, piece) in pieces.iter().enumerate().filter(|(_, piece)| piece.chunk.is_none()) {
-            let Some(span) = raw.span_within(piece.span) else { continue };
+            let Some(span) = raw.span_within(piece.span) else {
+                continue;
+            };
             let ends = [(span.min, index > 0), (span.max, index + 1 < pieces.len())];
             for (at, _) in ends.into_iter().filter(|(_, meets_windows)| *meets_windows) {
                 let at = TimeRange::new(at, at);
@@ -91,7 +98,10 @@ impl Resolved {
         let mut assigned = Vec::<Run>::new();
         for piece in pieces {
             match (piece.chunk, assigned.last_mut()) {
-                (Some(chunk), _) => assigned.push(Run { replica: self.all.chunks[chunk].replica, span: piece.span }),
+                (Some(chunk), _) => assigned.push(Run {
+                    replica: self.all.chunks[chunk].replica,
+                    span: piece.span,
+                }),
                 (None, Some(run)) if raw.span_within(piece.span).is_none() => run.span.max = piece.span.max,
                 (None, _) => {}
             }

@@ -180,7 +180,12 @@ impl Shared {
     }
 
     /// While the bucket fails, removes the `blocks` that only the margin of a read overlaps, so that they cannot fail it.
-    pub(super) fn skip_margin(&self, state: &State, (read, needed): (TimeRange, TimeRange), blocks: &mut Vec<Arc<RemoteBlock>>) {
+    pub(super) fn skip_margin(
+        &self,
+        state: &State,
+        (read, needed): (TimeRange, TimeRange),
+        blocks: &mut Vec<Arc<RemoteBlock>>,
+    ) {
         if read != needed && !self.is_current(state) {
             blocks.retain(|block| block.meta().range().overlaps(needed) || !block.meta().range().overlaps(read));
         }

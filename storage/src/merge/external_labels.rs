@@ -40,7 +40,10 @@ impl WithExternalLabels {
 
     /// Returns `request` for the inner source, with these `matchers`.
     fn inner_request(&self, request: &SelectRequest, matchers: Vec<Matcher>) -> SelectRequest {
-        let mut own = SelectRequest { matchers, ..request.clone() };
+        let mut own = SelectRequest {
+            matchers,
+            ..request.clone()
+        };
         if let Some(margin) = &mut own.margin
             && margin.labels.iter().any(|name| self.external.get(name).is_some())
         {

@@ -42,7 +42,10 @@ fn patience(interval: i64) -> i64 {
 /// Returns the indexes of the `times` that may follow a gap in `span`. The length of `times` stands for its end.
 fn gaps(times: &[Timestamp], span: TimeRange) -> Vec<usize> {
     fn spacings(times: &[Timestamp]) -> impl Iterator<Item = i64> {
-        times.iter().zip(times.iter().skip(1)).map(|(from, to)| to.saturating_sub(*from))
+        times
+            .iter()
+            .zip(times.iter().skip(1))
+            .map(|(from, to)| to.saturating_sub(*from))
     }
     let limit = |times: &[Timestamp]| patience(spacings(times).fold(DENSE_MS, i64::min)).min(DENSE_MS);
     let (inside, lowest_limit) = (within(times, span), limit(times));
@@ -72,7 +75,10 @@ impl Choice {
     /// Chooses among `replicas`, which are in order of preference. The result is valid in `span`.
     pub(super) fn of(replicas: &[Replica], span: TimeRange) -> Self {
         let mut choice = Self {
-            runs: vec![Run { replica: 0, span: TimeRange::ALL }],
+            runs: vec![Run {
+                replica: 0,
+                span: TimeRange::ALL,
+            }],
             markers: Vec::new(),
             tails: Vec::new(),
         };
@@ -98,7 +104,10 @@ impl Choice {
     /// Returns the samples of `substitute` that fill the possible gap before `times[index]`.
     fn fill(&mut self, replicas: &[Replica], substitute: usize, (times, index): (&[Timestamp], usize)) -> Option<Run> {
         let (other, theirs) = (&replicas[substitute], replicas[substitute].times());
-        let (before, after) = (index.checked_sub(1).map(|index| times[index]), times.get(index).copied());
+        let (before, after) = (
+            index.checked_sub(1).map(|index| times[index]),
+            times.get(index).copied(),
+        );
         let gap = TimeRange::new(
             before.map_or(Timestamp::MIN, |at| at + 1),
             after.map_or(Timestamp::MAX, |at| at - 1),
@@ -113,7 +122,11 @@ impl Choice {
         };
         let mut usable = gap;
         if let Some(after) = after {
-            let distance = if is_unlike(after, inside.end - 1) { MARGIN_MS } else { fastest(after) / 2 };
+            let distance = if is_unlike(after, inside.end - 1) {
+                MARGIN_MS
+            } else {
+                fastest(after) / 2
+            };
             usable.max = after.saturating_sub(distance + 1);
         }
         if let Some(before) = before {
@@ -123,7 +136,11 @@ impl Choice {
             }
             let (first, due) = (theirs[inside.start], before.saturating_add(patience(interval)));
             let has_any = |times: &[Timestamp], from: Timestamp| {
-                !within(times, TimeRange::new(from.saturating_add(1), first.saturating_add(MARGIN_MS))).is_empty()
+                !within(
+                    times,
+                    TimeRange::new(from.saturating_add(1), first.saturating_add(MARGIN_MS)),
+                )
+                .is_empty()
             };
             usable.min = before.saturating_add(interval / 2);
             if is_unlike(before, inside.start) {
@@ -137,16 +154,24 @@ impl Choice {
                 // Nothing shows yet that the next sample is missing, and not just on its way.
                 let newest = theirs[theirs.partition_point(|at| *at <= due) - 1];
                 let span = TimeRange::new(before, newest.saturating_add(interval + interval / 10));
-                self.tails.push(Bridge { span, interval, level: 0.0 });
+                self.tails.push(Bridge {
+                    span,
+                    interval,
+                    level: 0.0,
+                });
                 usable.min = due.saturating_add(1);
-            } else if inside.len() == 2 && length <= interval + patience(interval) && within(theirs, usable).is_empty() {
+            } else if inside.len() == 2 && length <= interval + patience(interval) && within(theirs, usable).is_empty()
+            {
                 // Jitter has moved each sample too close to an end of the gap.
                 usable = TimeRange::new(first, first);
             }
         }
         let used = &theirs[within(theirs, usable.intersect(gap))];
         let span = TimeRange::new(*used.first()?, *used.last()?);
-        Some(Run { replica: substitute, span })
+        Some(Run {
+            replica: substitute,
+            span,
+        })
     }
 
     /// Keeps each stale marker at which the series has ended on all replicas, unless it only repeats another.
@@ -161,12 +186,17 @@ impl Choice {
         for (replica, own) in replicas.iter().enumerate() {
             let markers = own.markers[within(&own.markers, span)].iter().copied();
             let ends = markers.filter(|at| !replicas.iter().any(|replica| is_alive(replica, *at)));
-            kept.extend(ends.map(|at| Run { replica, span: TimeRange::new(at, at) }));
+            kept.extend(ends.map(|at| Run {
+                replica,
+                span: TimeRange::new(at, at),
+            }));
         }
         kept.sort_by_key(|run| run.span.min);
         kept.dedup_by(|later, earlier| {
             let between = TimeRange::new(earlier.span.min, later.span.min);
-            replicas.iter().all(|replica| within(replica.times(), between).is_empty())
+            replicas
+                .iter()
+                .all(|replica| within(replica.times(), between).is_empty())
         });
         self.markers = kept.iter().map(|run| run.span.min).collect();
         self.overlay(&kept);
@@ -180,7 +210,10 @@ impl Choice {
         let (below, mut from) = (std::mem::take(&mut self.runs), Some(Timestamp::MIN));
         let keep = |span: TimeRange, out: &mut Vec<Run>| {
             let rest = below[below.partition_point(|run| run.span.max < span.min)..].iter();
-            let parts = rest.map(|run| Run { span: run.span.intersect(span), ..*run });
+            let parts = rest.map(|run| Run {
+                span: run.span.intersect(span),
+                ..*run
+            });
             out.extend(parts.take_while(|run| !run.span.is_empty()));
         };
         for run in runs {

@@ -39,10 +39,18 @@ pub(super) fn space_evenly(merged: Replica, range: TimeRange, out: &mut SampleBu
             } else if due > after.at {
                 break;
             } else {
-                let at = if due - before.at < after.at - due { due - drift } else { due + drift };
+                let at = if due - before.at < after.at - due {
+                    due - drift
+                } else {
+                    due + drift
+                };
                 let share = (at - before.at).max(0) as f64 / (after.at - before.at) as f64;
                 let value = before.value.towards(&after.value, share);
-                written = push(Point { at, start: after.start, value });
+                written = push(Point {
+                    at,
+                    start: after.start,
+                    value,
+                });
             }
         }
         if drifting.is_none() {

@@ -71,7 +71,11 @@ pub(super) fn step(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
         (None, Some(low)) => {
             let outer = (from.near(NEIGHBOURS, horizon).start..=from.index).rev();
             let begin = reading((to.replica, low), outer.map(|index| from.replica.point(index)), horizon);
-            Vec::from_iter([begin].into_iter().chain((low + 1..=to.index).map(|index| to.replica.point(index))))
+            Vec::from_iter(
+                [begin]
+                    .into_iter()
+                    .chain((low + 1..=to.index).map(|index| to.replica.point(index))),
+            )
         }
         (None, None) => return unobserved(from, to, horizon),
     };
@@ -79,7 +83,10 @@ pub(super) fn step(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
     let rise = |run: &[Point]| run[run.len() - 1].value.clone().minus(&run[0].value);
     let mut runs = curve.chunk_by(|a, b| !is_reset(&[a.clone(), b.clone()]));
     let first = runs.next().map_or_else(|| next.value.scaled(0.0), rise);
-    match runs.map(|run| run[run.len() - 1].value.clone()).reduce(|sum, value| sum.plus(&value)) {
+    match runs
+        .map(|run| run[run.len() - 1].value.clone())
+        .reduce(|sum, value| sum.plus(&value))
+    {
         Some(since) if first.size() == 0.0 => Step::Reset(since),
         Some(since) => Step::Reset(since.plus(&first)),
         None if curve[0].value.is_same(&last.value) && curve[curve.len() - 1].value.is_same(&next.value) => Step::Plain,
@@ -96,7 +103,11 @@ fn reading((witness, low): (&Replica, usize), mut foreign: impl Iterator<Item = 
     };
     let share_since = |from: Timestamp| at.abs_diff(from) as f64 / after.at.abs_diff(from) as f64;
     let at_most_after = !after.value.is_below(&value);
-    let point = |start, value: Value| Point { at, start, value: value.hinted(ResetHint::Unknown) };
+    let point = |start, value: Value| Point {
+        at,
+        start,
+        value: value.hinted(ResetHint::Unknown),
+    };
     if after.restarts_after(&before) {
         return match after.start < at {
             true => point(after.start, after.value.scaled(share_since(after.start))),
@@ -104,7 +115,11 @@ fn reading((witness, low): (&Replica, usize), mut foreign: impl Iterator<Item = 
         };
     }
     if after.value.is_below(&before.value) {
-        return if at_most_after { point(after.start, value) } else { before };
+        return if at_most_after {
+            point(after.start, value)
+        } else {
+            before
+        };
     }
 
     // Each sample of the other replica narrows the possible difference between the bases.
@@ -120,7 +135,11 @@ fn reading((witness, low): (&Replica, usize), mut foreign: impl Iterator<Item = 
         (least, most) = (to_high.max(least), to_low.min(most));
     }
     let estimate = size - floor - rise * share_since(before.at);
-    let near = Side { replica: witness, index: low }.near(2, horizon);
+    let near = Side {
+        replica: witness,
+        index: low,
+    }
+    .near(2, horizon);
     let slopes = (near.start + 1..near.end).map(|index| witness.point(index).slope_since(&witness.point(index - 1)));
     let slope = after.slope_since(&before);
     let is_steady = near.len() > 2 && { slopes }.all(|other| (other - slope).abs() <= STEADY_SHARE * slope);

@@ -68,7 +68,10 @@ impl Merged {
             self.for_each_stored_chunk(&mut |chunk| ends.push(chunk.max_time))?;
             ends.retain(|end| (span.min..span.max).contains(end));
             ends.sort_unstable();
-            ends = ends.chunks_exact(PIECE_CHUNKS).map(|ends| ends[PIECE_CHUNKS - 1]).collect();
+            ends = ends
+                .chunks_exact(PIECE_CHUNKS)
+                .map(|ends| ends[PIECE_CHUNKS - 1])
+                .collect();
             ends.dedup();
         }
         ends.push(span.max);
@@ -103,7 +106,12 @@ impl Merged {
         for end in self.piece_ends(span)? {
             let needed = TimeRange::new(writer.last_time().unwrap_or(from), end);
             let replicas = self.decode(needed, needed.widened(MARGIN_MS).intersect(around), &mut hold)?;
-            writer.write(&replicas, &Choice::of(&replicas, needed), TimeRange::new(from, end), out);
+            writer.write(
+                &replicas,
+                &Choice::of(&replicas, needed),
+                TimeRange::new(from, end),
+                out,
+            );
             from = end.saturating_add(1);
         }
         Ok(())
@@ -142,7 +150,12 @@ impl Samples for Merged {
 
 /// Merges the replicas of a counter that has downsampled windows, and appends the result in `range` to `out`. In each
 /// of the ascending `assigned` runs, the counts of the windows have already decided on a replica.
-pub(crate) fn merge_downsampled(replicas: Vec<SampleBuffer>, assigned: &[Run], range: TimeRange, out: &mut SampleBuffer) {
+pub(crate) fn merge_downsampled(
+    replicas: Vec<SampleBuffer>,
+    assigned: &[Run],
+    range: TimeRange,
+    out: &mut SampleBuffer,
+) {
     let replicas = Vec::from_iter(replicas.into_iter().map(Replica::new));
     let mut choice = Choice::of(&replicas, range);
     choice.overlay(assigned);

@@ -83,7 +83,12 @@ impl Value {
         self.combine(other, |a, b| a - b, |a, b| drop(a.subtract(b)))
     }
 
-    fn combine(mut self, other: &Self, floats: fn(f64, f64) -> f64, histograms: fn(&mut Histogram, &Histogram)) -> Self {
+    fn combine(
+        mut self,
+        other: &Self,
+        floats: fn(f64, f64) -> f64,
+        histograms: fn(&mut Histogram, &Histogram),
+    ) -> Self {
         match (&mut self, other) {
             (Self::Float(own), Self::Float(other)) => *own = floats(*own, *other),
             (Self::Histogram(own), Self::Histogram(other)) => {
@@ -153,7 +158,10 @@ impl Replica {
         let (mut mixed, mut markers) = (None, Vec::new());
         if !samples.histograms.is_empty() || samples.values.iter().fold(false, |any, value| any | value.is_nan()) {
             let floats = samples.timestamps.iter().copied().zip(samples.values.iter().copied());
-            let histograms = samples.histograms.iter().map(|sample| (sample.at, sample.histogram.sum));
+            let histograms = samples
+                .histograms
+                .iter()
+                .map(|sample| (sample.at, sample.histogram.sum));
             let times = mixed.insert(Vec::with_capacity(samples.len()));
             for (at, value) in floats.chain(histograms) {
                 if is_stale(value) { &mut markers } else { &mut *times }.push(at);
@@ -161,7 +169,11 @@ impl Replica {
             times.sort();
             markers.sort();
         }
-        Self { samples, mixed, markers }
+        Self {
+            samples,
+            mixed,
+            markers,
+        }
     }
 
     /// The memory of the samples.
@@ -184,7 +196,10 @@ impl Replica {
             Some(_) => samples.timestamps.binary_search(&at),
         };
         let (start, value) = match float {
-            Ok(index) => (samples.starts.get(index).copied().unwrap_or(0), Value::Float(samples.values[index])),
+            Ok(index) => (
+                samples.starts.get(index).copied().unwrap_or(0),
+                Value::Float(samples.values[index]),
+            ),
             Err(_) => {
                 let sample = &samples.histograms[samples.histograms.partition_point(|sample| sample.at < at)];
                 (sample.start, Value::Histogram(sample.histogram.clone()))

@@ -9,19 +9,30 @@ const BLOCK: TimeRange = TimeRange::new(0, 8 * HOUR);
 /// Scrapes of a counter in [`BLOCK`] and an hour around it, with outages, failed scrapes, a reset and its own base.
 fn scraper() -> impl Strategy<Value = SampleBuffer> {
     let schedule = (select(vec![15_000_i64, 15_000, 30_000, 60_000]), 0..15_000_i64);
-    let outages = vec((-HOUR..9 * HOUR, select(vec![20_000, 200_000, HOUR]), any::<bool>()), 0..3);
-    (schedule, outages, select(vec![0, 1_000_000]), 0..99 * HOUR).prop_map(|((interval, phase), outages, base, reset)| {
-        let mut samples = SampleBuffer::default();
-        for due in (phase - HOUR..9 * HOUR).step_by(interval as usize) {
-            let at = due + due.rem_euclid(997) / 10;
-            match outages.iter().find(|(from, length, _)| (*from..from + length).contains(&at)) {
-                Some((from, _, true)) if at - from < interval => samples.push_float(at, STALE_NAN),
-                Some(_) => {}
-                None => samples.push_float(at, (if at < reset { base + HOUR + at } else { at - reset } / 1000) as f64),
+    let outages = vec(
+        (-HOUR..9 * HOUR, select(vec![20_000, 200_000, HOUR]), any::<bool>()),
+        0..3,
+    );
+    (schedule, outages, select(vec![0, 1_000_000]), 0..99 * HOUR).prop_map(
+        |((interval, phase), outages, base, reset)| {
+            let mut samples = SampleBuffer::default();
+            for due in (phase - HOUR..9 * HOUR).step_by(interval as usize) {
+                let at = due + due.rem_euclid(997) / 10;
+                match outages
+                    .iter()
+                    .find(|(from, length, _)| (*from..from + length).contains(&at))
+                {
+                    Some((from, _, true)) if at - from < interval => samples.push_float(at, STALE_NAN),
+                    Some(_) => {}
+                    None => samples.push_float(
+                        at,
+                        (if at < reset { base + HOUR + at } else { at - reset } / 1000) as f64,
+                    ),
+                }
             }
-        }
-        samples
-    })
+            samples
+        },
+    )
 }
 
 /// Merges `replicas` from chunks of `chunk_samples` samples.
@@ -39,7 +50,9 @@ fn merged(replicas: &[SampleBuffer], chunk_samples: usize, reading: Reading, ran
 }
 
 fn bits(samples: &SampleBuffer) -> Vec<(i64, u64)> {
-    (samples.timestamps.iter().copied()).zip(samples.values.iter().map(|value| value.to_bits())).collect()
+    (samples.timestamps.iter().copied())
+        .zip(samples.values.iter().map(|value| value.to_bits()))
+        .collect()
 }
 
 proptest! {
@@ -102,19 +115,31 @@ fn newest_sample_of_a_substitute_is_used_only_once_the_first_replica_is_overdue(
 
 #[test]
 fn sparse_replicas_are_not_interleaved() {
-    for (interval, phase) in [120, 300, 600, 900].into_iter().flat_map(|of| [(of, 1), (of, of / 2), (of, of - 1)]) {
+    for (interval, phase) in [120, 300, 600, 900]
+        .into_iter()
+        .flat_map(|of| [(of, 1), (of, of / 2), (of, of - 1)])
+    {
         let replicas = [0, phase].map(|phase| scrapes((phase..=20 * interval).step_by(interval as usize)));
-        assert_eq!(merged(&replicas, 120, Reading::Values, TimeRange::ALL), replicas[0], "{interval} {phase}");
+        assert_eq!(
+            merged(&replicas, 120, Reading::Values, TimeRange::ALL),
+            replicas[0],
+            "{interval} {phase}"
+        );
     }
 }
 
-#[tokio::test]
-async fn decoded_replicas_are_charged_to_the_lease() {
-    let replicas = [0, 8].map(|phase| encode_samples(&scrapes((phase..20_000).step_by(1))));
+#[test]
+fn decoded_replicas_are_charged_to_the_lease() {
+    let replicas = [0, 8].map(|phase| encode_samples(&scrapes(phase..20_000)));
     let read = async {
         let stored = replicas.map(|chunks| Box::new(ChunkSamples::new(chunks, "test".into())) as Box<dyn Samples>);
         Merged::of(stored.into(), Reading::Values, BLOCK).read(BLOCK, &mut SampleBuffer::default())
     };
-    let result = LEASE.scope(read).await;
-    assert!(matches!(result, Err(model::select::SelectError::Limit(_))), "{result:?}");
+    let budget = model::memory::Budget::new(1 << 20);
+    let lease = quota::Quota::new(&budget, model::memory::Consumer::Reads, 0).lease(&Default::default());
+    let result = futures::executor::block_on(lease.scope(read));
+    assert!(
+        matches!(result, Err(model::select::SelectError::Limit(_))),
+        "{result:?}"
+    );
 }

@@ -11,11 +11,15 @@ use model::{sample::SampleBuffer, time::TimeRange};
 pub(crate) fn unread(replicas: Vec<SampleBuffer>, block: TimeRange) -> Vec<TimeRange> {
     let mut replicas = Vec::from_iter(replicas.into_iter().map(Replica::new));
     let choice = Choice::of(&replicas, block);
-    let fills = choice.runs.iter().filter(|run| run.replica > 0).map(|run| match run.span {
-        // The substitute's windows will replace those of the first replica that lack several samples.
-        span if span.min < span.max => whole_windows(span, RESOLUTION_1H),
-        span => span,
-    });
+    let fills = choice
+        .runs
+        .iter()
+        .filter(|run| run.replica > 0)
+        .map(|run| match run.span {
+            // The substitute's windows will replace those of the first replica that lack several samples.
+            span if span.min < span.max => whole_windows(span, RESOLUTION_1H),
+            span => span,
+        });
     // The adjacent blocks may have gaps at their ends.
     let times = replicas[0].markers.iter().chain([&block.min, &block.max]);
     let times = times.chain(choice.tails.iter().map(|tail| &tail.span.min));
@@ -23,7 +27,11 @@ pub(crate) fn unread(replicas: Vec<SampleBuffer>, block: TimeRange) -> Vec<TimeR
     for span in fills.chain(times.map(|at| TimeRange::new(*at, *at))) {
         add_interval(&mut read, span.widened(MARGIN_MS));
     }
-    let is_unread = |at| !read[read.partition_point(|span| span.max < at)..].first().is_some_and(|span| span.min <= at);
+    let is_unread = |at| {
+        !read[read.partition_point(|span| span.max < at)..]
+            .first()
+            .is_some_and(|span| span.min <= at)
+    };
     for replica in &mut replicas[1..] {
         *replica = Replica::new(replica.samples.without(is_unread));
     }

@@ -91,13 +91,26 @@ impl Writer {
             let count = self.plain_samples(replica, index..indexes.end) - 1;
             if count > 0 {
                 let (times, floats) = (&replica.times()[index + 1..=index + count], out.values.len());
-                copy(replica, TimeRange::new(times[0], times[count - 1]).intersect(self.kept), false, out);
+                copy(
+                    replica,
+                    TimeRange::new(times[0], times[count - 1]).intersect(self.kept),
+                    false,
+                    out,
+                );
                 if let Some(Written { own, merged }) = &self.shift {
                     let (from, to) = (own.value.size(), merged.value.size());
-                    out.values[floats..].iter_mut().for_each(|value| *value = *value - from + to);
+                    out.values[floats..]
+                        .iter_mut()
+                        .for_each(|value| *value = *value - from + to);
                 }
                 let own = replica.point(index + count);
-                self.last = Some((run.replica, Written { merged: self.shifted(&own), own }));
+                self.last = Some((
+                    run.replica,
+                    Written {
+                        merged: self.shifted(&own),
+                        own,
+                    },
+                ));
                 indexes.start += count;
             }
         }
@@ -110,8 +123,14 @@ impl Writer {
         match &self.shift {
             None => indexes.len(),
             Some(shift) if shift.merged.start == 0 && samples.starts.is_empty() && samples.histograms.is_empty() => {
-                let floats = within(&samples.timestamps, TimeRange::new(times[indexes.start], times[indexes.end - 1]));
-                1 + samples.values[floats].windows(2).take_while(|pair| pair[0] <= pair[1]).count()
+                let floats = within(
+                    &samples.timestamps,
+                    TimeRange::new(times[indexes.start], times[indexes.end - 1]),
+                );
+                1 + samples.values[floats]
+                    .windows(2)
+                    .take_while(|pair| pair[0] <= pair[1])
+                    .count()
             }
             Some(_) => 1,
         }
@@ -121,7 +140,11 @@ impl Writer {
         let Some(shift) = &self.shift else { return own.clone() };
         Point {
             at: own.at,
-            start: if own.start == shift.own.start { shift.merged.start } else { own.start },
+            start: if own.start == shift.own.start {
+                shift.merged.start
+            } else {
+                own.start
+            },
             value: own.value.clone().minus(&shift.own.value).plus(&shift.merged.value),
         }
     }
@@ -137,7 +160,16 @@ impl Writer {
         let from = earlier.times().binary_search(&last.own.at).ok();
         let from = from.filter(|_| continues && is_counter(&own.value) && is_counter(&last.merged.value));
         let mut level = 0.0;
-        let merged = match from.map(|index| step(&Side { replica: earlier, index }, to, self.horizon)) {
+        let merged = match from.map(|index| {
+            step(
+                &Side {
+                    replica: earlier,
+                    index,
+                },
+                to,
+                self.horizon,
+            )
+        }) {
             None => {
                 let mut merged = own.clone();
                 if is_counter(&own.value) {
@@ -194,7 +226,10 @@ impl Writer {
             let offsets = &mut out.seams.get_or_insert_default().offsets;
             offsets.push((own.at, if is_shifted { offset } else { 0.0 }));
         }
-        self.shift = is_shifted.then(|| Written { own: own.clone(), merged: merged.clone() });
+        self.shift = is_shifted.then(|| Written {
+            own: own.clone(),
+            merged: merged.clone(),
+        });
         merged
     }
 }
@@ -214,5 +249,9 @@ fn copy(replica: &Replica, span: TimeRange, markers: bool, out: &mut SampleBuffe
     }
     let later = samples.histograms[samples.histograms.partition_point(|sample| sample.at < span.min)..].iter();
     let histograms = later.take_while(|sample| sample.at <= span.max);
-    out.histograms.extend(histograms.filter(|sample| sample.histogram.is_stale() == markers).cloned());
+    out.histograms.extend(
+        histograms
+            .filter(|sample| sample.histogram.is_stale() == markers)
+            .cloned(),
+    );
 }

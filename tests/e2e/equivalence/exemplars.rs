@@ -210,7 +210,11 @@ fn a_merge_of_ha_replicas_stores_their_exemplars_once() -> anyhow::Result<()> {
     let reader = deployment.process("", 2)?.with("--store.sync-interval=100ms").start()?;
     expect(&reader, "main", "abxx")?;
     finish(
-        compact(&deployment, "0s", &["--deduplication.replica-label=side"])?,
+        compact(
+            &deployment,
+            "0s",
+            &["--deduplication.replica-label=side", "--deduplication.func=chain"],
+        )?,
         "compacted",
     )?;
     expect(&reader, "main", "abx")

@@ -404,9 +404,7 @@ fn merging_ha_replicas_matches_query_time_deduplication() -> Result<()> {
             "rate(other_total[10m])",
             "histogram_count(rate(latency[10m]))",
         ] {
-            // Allow a tolerance: if a merge of the replicas sees only one end of a replica's gap, their 82 s scrape
-            // offset distorts the rate at the other end.
-            expect(&node, text, minute * MINUTE, 1.0, 0.16)?;
+            expect(&node, text, minute * MINUTE, 1.0, 0.02)?;
         }
         expect(&node, "increase(idle_total[10m])", minute * MINUTE, 0.0, 0.0)?;
         results.extend(query(&node, "alarm * time()", minute * MINUTE)?.0);
@@ -427,8 +425,8 @@ fn merging_ha_replicas_matches_query_time_deduplication() -> Result<()> {
             "--retention.resolution-raw=1d",
         ],
     )?;
-    let node = Node::narthex(None)?.start(&[&bucket])?;
-    eventually(|| expect(&node, r#"count(lag{ha="db1"})"#, HOUR, 1.0, 0.0))?;
+    let node = Node::narthex(None)?.start(&[&bucket, "--query.replica-label=ha"])?;
+    eventually(|| expect(&node, r#"count(lag{exported_ha="db1"})"#, HOUR, 1.0, 0.0))?;
     for text in [
         "rate(own_total[13h])",
         "rate(other_total[13h])",
@@ -456,7 +454,9 @@ fn series_scraped_at_the_same_timestamps_are_not_merged_as_ha_replicas() -> Resu
         }
     }
     let node = Node::narthex(None)?.start(&[&bucket])?;
-    eventually(|| expect(&node, "count_over_time(up[6h])", 6 * HOUR - 1, 360.0, 0.0))?;
+    eventually(|| expect(&node, "count_over_time(up{ha='a'}[6h])", 6 * HOUR - 1, 360.0, 0.0))?;
+    expect(&node, "count_over_time(up{ha='b'}[6h])", 6 * HOUR - 1, 20.0, 1.0)?;
+    expect(&node, "sum(count_over_time(lag[6h]))", 6 * HOUR - 1, 720.0, 0.0)?;
     ensure!(query(&node, "lag", HOUR)?.0 == [1.0, 500.0] && query(&node, "lag", 5 * HOUR)?.0 == [1.0, 1.0]);
     Ok(())
 }

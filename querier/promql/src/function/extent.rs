@@ -68,7 +68,9 @@ impl Extent {
         let (earlier, rest) = bridges.split_at(bridges.partition_point(|bridge| bridge.span.min < self.first));
         let (inside, later) = rest.split_at(rest.partition_point(|bridge| bridge.span.min < self.last));
         let head = earlier.last().filter(|bridge| bridge.span.max == self.first);
-        let tail = later.first().filter(|bridge| bridge.span.min == self.last && edges.1 <= bridge.span.max);
+        let tail = later
+            .first()
+            .filter(|bridge| bridge.span.min == self.last && edges.1 <= bridge.span.max);
         let offset = offsets[..offsets.partition_point(|(at, _)| *at <= self.first)].last();
         if let Some((first, _)) = &mut self.from_zero {
             *first = (*first - offset.map_or(0.0, |(_, offset)| *offset)).max(head.map_or(0.0, |head| head.level));

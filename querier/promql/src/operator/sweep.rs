@@ -193,9 +193,15 @@ impl WindowCache {
             resets = &resets[resets.iter().take_while(|&&index| index <= from).count()..];
             let (first, in_window) = (values[from], resets.iter().take_while(|&&index| index < to));
             let increase = in_window.fold(values[to - 1] - first, |increase, &index| increase + values[index - 1]);
-            let (end, extent) = (spec.end(step), extent(&times[from..to], (first >= 0.0).then_some((first, increase))));
+            let (end, extent) = (
+                spec.end(step),
+                extent(&times[from..to], (first >= 0.0).then_some((first, increase))),
+            );
             let (edges, width) = ((end.saturating_sub(spec.range_ms), end), spec.range_ms as f64 / 1000.0);
-            cells.push_float(step, increase * extent.factor_across(Some(seams), edges, width, rate_kind));
+            cells.push_float(
+                step,
+                increase * extent.factor_across(Some(seams), edges, width, rate_kind),
+            );
         }
         (cells, self.stats)
     }

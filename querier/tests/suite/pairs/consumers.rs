@@ -53,7 +53,12 @@ impl Scraper {
         let (mut counter, mut gauge) = (History::new(), History::new());
         for (number, (delay, fails)) in (0..).zip(&self.scrapes) {
             let at = BEGIN - 1_200_000 + self.phase + number * INTERVAL + delay;
-            if at > NOW || self.outages.iter().any(|(from, length)| (*from..from + length).contains(&at)) {
+            if at > NOW
+                || self
+                    .outages
+                    .iter()
+                    .any(|(from, length)| (*from..from + length).contains(&at))
+            {
                 continue;
             }
             let own = self.outages.iter().map(|(from, length)| from + length + self.skew);
@@ -63,7 +68,14 @@ impl Scraper {
                 None => self.base + (at + self.skew - BEGIN) as f64 / 100.0,
             };
             counter.push((at, if *fails { STALE_NAN } else { value }));
-            gauge.push((at, if *fails { STALE_NAN } else { (at - BEGIN) as f64 / 1000.0 }));
+            gauge.push((
+                at,
+                if *fails {
+                    STALE_NAN
+                } else {
+                    (at - BEGIN) as f64 / 1000.0
+                },
+            ));
         }
         [counter, gauge]
     }
@@ -88,9 +100,19 @@ async fn graph(api: &Api, query: &str) -> BTreeMap<i64, f64> {
     let (query, start, end) = (encoded(query), BEGIN / 1000, NOW / 1000);
     let uri = format!("/api/v1/query_range?query={query}&start={start}&end={end}&step=1");
     let response = api.get(&uri).await.json();
-    assert!(response["warnings"].is_null() && response["data"]["result"][1].is_null(), "{response}");
+    assert!(
+        response["warnings"].is_null() && response["data"]["result"][1].is_null(),
+        "{response}"
+    );
     let points = response["data"]["result"][0]["values"].as_array().unwrap().iter();
-    points.map(|point| (point[0].as_i64().unwrap() * 1000, point[1].as_str().unwrap().parse().unwrap())).collect()
+    points
+        .map(|point| {
+            (
+                point[0].as_i64().unwrap() * 1000,
+                point[1].as_str().unwrap().parse().unwrap(),
+            )
+        })
+        .collect()
 }
 
 /// Returns a server with the counter as a remote read for `rate` returns it.
@@ -116,12 +138,30 @@ async fn check(scrapers: &[Scraper], complete: usize, restart: i64) {
         let share = 0.02 * width as f64 / 100.0;
         checks.extend([
             (format!("increase(c_total[{window}])"), width, &pair, NOW, share),
-            (format!("histogram_count(increase(h[{window}]))"), width, &pair, NOW, share),
+            (
+                format!("histogram_count(increase(h[{window}]))"),
+                width,
+                &pair,
+                NOW,
+                share,
+            ),
             // A remote reader cannot be told that the newest sample of the first replica may be on its way.
-            (format!("increase(c_total[{window}])"), width, &reader, NOW - 3 * INTERVAL, share),
+            (
+                format!("increase(c_total[{window}])"),
+                width,
+                &reader,
+                NOW - 3 * INTERVAL,
+                share,
+            ),
             (format!("resets(c_total[{window}])"), width, &pair, NOW, 0.0),
             // A subquery sees each sample up to an interval late, and a switch adds half of one.
-            (format!("increase(sum(c_total)[{window}:5s])"), width, &pair, NOW - 3 * INTERVAL, 3.0 * 150.0),
+            (
+                format!("increase(sum(c_total)[{window}:5s])"),
+                width,
+                &pair,
+                NOW - 3 * INTERVAL,
+                3.0 * 150.0,
+            ),
         ]);
     }
     checks.extend([
@@ -135,7 +175,12 @@ async fn check(scrapers: &[Scraper], complete: usize, restart: i64) {
         let has_restart = |at: i64| width > 0 && (at - width - 4 * INTERVAL..at + 4 * INTERVAL).contains(&restart);
         for (at, expected) in expected.range(..=end).filter(|(at, _)| !has_restart(**at)) {
             let is_close = found.get(at).is_some_and(|found| (found - expected).abs() <= tolerance);
-            assert!(is_close, "{query} at {}: {:?} for {expected}", at - BEGIN, found.get(at));
+            assert!(
+                is_close,
+                "{query} at {}: {:?} for {expected}",
+                at - BEGIN,
+                found.get(at)
+            );
         }
     }
     // A restart of the target costs at most what the replicas missed around it.
@@ -145,7 +190,10 @@ async fn check(scrapers: &[Scraper], complete: usize, restart: i64) {
     let federated = pair.get("/federate?match[]=g").await;
     let line = federated.text().lines().find(|line| line.starts_with("g{")).unwrap();
     let newest = graph(&pair, "g").await[&NOW];
-    assert!(!is_stale(newest) && line.contains(&format!(" {newest} ")), "{line} for {newest}");
+    assert!(
+        !is_stale(newest) && line.contains(&format!(" {newest} ")),
+        "{line} for {newest}"
+    );
 }
 
 proptest! {
