@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     block::{
-        BlockFormat, BlockInfo, BlockMeta, BlockParent, KnownMeta, META_FILE, Partition,
+        BlockFormat, BlockInfo, BlockMeta, BlockParent, META_FILE, Partition,
         extras::{EXEMPLARS_FILE, METADATA_FILE},
         is_index_file,
     },

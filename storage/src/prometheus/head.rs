@@ -71,6 +71,7 @@ pub(super) fn part(samples: &SampleBuffer, range: TimeRange) -> SampleBuffer {
         values: samples.values.get(floats.clone()).unwrap_or_default().to_vec(),
         starts: samples.starts.get(floats).unwrap_or_default().to_vec(),
         histograms: histograms.get(within).unwrap_or_default().to_vec(),
+        seams: None,
     }
 }
 

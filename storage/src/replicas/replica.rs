@@ -75,12 +75,12 @@ impl Value {
 
     /// Returns `self + other`, or `self` if they are not alike.
     pub(super) fn plus(self, other: &Self) -> Self {
-        self.combine(other, |a, b| a + b, |a, b| drop(a.add(b)))
+        self.combine(other, |a, b| a + b, |a, b| _ = a.add(b))
     }
 
     /// Returns `self - other`, or `self` if they are not alike.
     pub(super) fn minus(self, other: &Self) -> Self {
-        self.combine(other, |a, b| a - b, |a, b| drop(a.subtract(b)))
+        self.combine(other, |a, b| a - b, |a, b| _ = a.subtract(b))
     }
 
     fn combine(
