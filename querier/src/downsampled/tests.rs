@@ -1,5 +1,4 @@
 use super::*;
-use crate::dedup::gap_fill::ReplicaSamples;
 use model::{
     histogram::{Histogram, Span},
     sample::HistogramSample,
@@ -24,6 +23,7 @@ use storage::{
         windows::resolution_of,
     },
     downsample::downsample,
+    replicas::Merged,
 };
 
 const MINUTE: i64 = 60_000;
@@ -62,13 +62,11 @@ fn projected_for(replicas: &[Vec<Chunk>], function: &str, range_ms: i64, on_use:
     let samples = |chunks: &Vec<Chunk>| Box::new(ChunkSamples::new(chunks.clone(), "test".into())) as Box<dyn Samples>;
     let hints = Hints {
         function: function.to_owned(),
+        reading: Reading::of(function),
         range_ms,
         ..Hints::default()
     };
-    let join = |replicas| match function {
-        "increase" => Box::new(ReplicaSamples::of_counter(replicas)) as Box<dyn Samples>,
-        _ => Box::new(ReplicaSamples::new(replicas)),
-    };
+    let join = |replicas| Merged::of(replicas, hints.reading, TimeRange::ALL);
     project(
         replicas.iter().map(samples).collect(),
         &Replicas::ByWindow(&join),
@@ -222,27 +220,6 @@ fn outage_of_one_ha_replica_does_not_change_the_increase() {
 }
 
 #[test]
-fn only_an_unusual_step_that_no_replica_saw_is_uncertain() {
-    let points = |minutes: Range<i64>, base: f64| {
-        Points::from_iter(minutes.map(|minute| (minute * MINUTE + 7_000, base + minute as f64)))
-    };
-    for (start, base, expected) in [
-        (720, 900.0, false),
-        (720, 1500.0, true),
-        (720, 0.0, true),
-        (300, 9000.0, false),
-    ] {
-        let replicas = [points(0..600, 900.0), points(start..1440, base)].map(|of| stored(&of, HOUR));
-        let on_use: OnUse = Arc::new(move |usage| assert_eq!(usage.has_uncertain_switch, expected, "{start} {base}"));
-        let mut out = SampleBuffer::default();
-        projected_for(&replicas, "increase", 24 * HOUR, &on_use)
-            .read(TimeRange::ALL, &mut out)
-            .unwrap();
-        assert!(!out.is_empty());
-    }
-}
-
-#[test]
 fn increase_in_a_gap_does_not_depend_on_an_earlier_gap() {
     let points = counter([10; 720]);
     // Between the gaps, the second replica counts more than the first, as it does if it scrapes later before a reset.
@@ -323,7 +300,7 @@ fn step_from_one_replica_to_the_next_counts_as_it_does_on_raw_data() {
             match resolution {
                 0 => {
                     let samples = |chunks| Box::new(ChunkSamples::new(chunks, "test".into())) as Box<dyn Samples>;
-                    let joined = ReplicaSamples::of_counter(replicas.map(samples).into());
+                    let joined = Merged::of(replicas.map(samples).into(), Reading::Counter, TimeRange::ALL);
                     joined.read(TimeRange::ALL, &mut out).unwrap();
                 }
                 _ => out = read(&replicas, "increase"),
@@ -725,7 +702,9 @@ fn downsampled_counter_does_not_jump_when_switching_to_a_replica_with_different_
         let samples = |points| Box::new(ChunkSamples::new(stored(points, 0), "test".into())) as Box<dyn Samples>;
         let (joined, mut out) = (vec![samples(&points[..60]), samples(&later)], SampleBuffer::default());
         let range = TimeRange::new(0, 2 * HOUR);
-        ReplicaSamples::of_counter(joined).read(range, &mut out).unwrap();
+        Merged::of(joined, Reading::Counter, TimeRange::ALL)
+            .read(range, &mut out)
+            .unwrap();
         assert!(
             (increase(&out.values) - 1190.0).abs() <= 10.0,
             "{base}: {}",

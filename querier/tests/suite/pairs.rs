@@ -1,16 +1,19 @@
 //! Tests HA pairs against an oracle. Two scrapers observe a known counter with jitter, slow responses, gaps and target
 //! restarts, and the deduplicated result must match the true count.
 
+mod consumers;
+
 use crate::common::{Held, Memory, NOW, api::Api, api::encoded};
 use model::{
     histogram::Histogram,
     sample::{HistogramSample, SampleBuffer},
-    select::Samples,
+    select::{Reading, Samples},
     time::TimeRange,
 };
 use proptest::prelude::*;
-use querier::{QuerierSettings, dedup::gap_fill::ReplicaSamples};
+use querier::QuerierSettings;
 use serde_json::json;
+use storage::replicas::Merged;
 
 const INTERVAL: i64 = 15_000;
 /// The maximum delay of a scrape's start, in milliseconds. `LATENCY_MAX` is the maximum delay of its response.
@@ -128,7 +131,7 @@ proptest! {
             };
             let mut joined = SampleBuffer::default();
             let parts = vec![part(&first), part(&second)];
-            ReplicaSamples::of_counter(parts).read(TimeRange::new(0, 4_000_000), &mut joined).unwrap();
+            Merged::of(parts, Reading::Counter, TimeRange::ALL).read(TimeRange::new(0, 4_000_000), &mut joined).unwrap();
             let (times, values): (Vec<i64>, Vec<f64>) = match is_histogram {
                 true => joined.histograms.iter().map(|sample| (sample.at, sample.histogram.count)).unzip(),
                 false => (joined.timestamps.clone(), joined.values.clone()),

@@ -25,7 +25,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use storage::chunk::{self, encode_floats};
 use tower::ServiceExt;
 
-const URI: &str = "/api/v1/read";
+pub(crate) const URI: &str = "/api/v1/read";
 
 fn histogram(at: i64, count: f64) -> HistogramSample {
     let histogram = Histogram {
@@ -58,7 +58,7 @@ fn world() -> Memory {
         )
 }
 
-fn query(name: &str, min: i64, max: i64) -> Query {
+pub(crate) fn query(name: &str, min: i64, max: i64) -> Query {
     Query {
         range: TimeRange::new(min, max),
         matchers: vec![LabelMatcher {
@@ -70,7 +70,7 @@ fn query(name: &str, min: i64, max: i64) -> Query {
     }
 }
 
-fn request(accepted: &[u64], queries: Vec<Query>) -> Vec<u8> {
+pub(crate) fn request(accepted: &[u64], queries: Vec<Query>) -> Vec<u8> {
     let request = ReadRequest {
         queries,
         accepted: accepted.to_vec(),
@@ -78,7 +78,7 @@ fn request(accepted: &[u64], queries: Vec<Query>) -> Vec<u8> {
     snappy(&request.encode())
 }
 
-async fn post(api: &Api, uri: &str, body: Vec<u8>) -> crate::common::api::Reply {
+pub(crate) async fn post(api: &Api, uri: &str, body: Vec<u8>) -> crate::common::api::Reply {
     let request = Request::post(uri)
         .header("content-type", "application/x-protobuf")
         .header("content-encoding", "snappy")
@@ -87,7 +87,7 @@ async fn post(api: &Api, uri: &str, body: Vec<u8>) -> crate::common::api::Reply 
     api.send(request.body(Body::from(body)).unwrap()).await
 }
 
-fn frames(mut body: &[u8]) -> Vec<FramedSeries> {
+pub(crate) fn frames(mut body: &[u8]) -> Vec<FramedSeries> {
     let mut all = Vec::new();
     while let Some(frame) = read_frame(&mut body, 50 << 20).unwrap() {
         all.push(frame);
@@ -95,7 +95,7 @@ fn frames(mut body: &[u8]) -> Vec<FramedSeries> {
     all
 }
 
-fn decoded(frame: &FramedSeries) -> SampleBuffer {
+pub(crate) fn decoded(frame: &FramedSeries) -> SampleBuffer {
     let mut buffer = SampleBuffer::default();
     for chunk in &frame.chunks {
         chunk::decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut buffer).unwrap();
