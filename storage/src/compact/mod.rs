@@ -58,7 +58,7 @@ pub use recovery::{given_up_sources, missing_successors};
 pub use repair::Repair;
 pub use restore::{MergedBack, RestorePlan, Wanted};
 pub use retention::{Periods, Retention, SeriesRule};
-pub use settings::{CompactorSettings, Deduplication, Reduction, SCRAPER_LABELS, Scope};
+pub use settings::{CompactorSettings, Deduplication, Reduction, Scope};
 
 use crate::{block::revision, bucket::ObjectStore, file::if_exists};
 use catalog::Catalog;

@@ -5,7 +5,10 @@ use crate::{
     block::{BlockFormat, BlockInfo, Partition},
     columnar::SHARD_SERIES,
 };
-use model::{select::Samples, tenant::Tenant};
+use model::{
+    select::{Samples, replicas::SCRAPER_LABELS},
+    tenant::Tenant,
+};
 use std::{path::PathBuf, time::Duration};
 
 /// Merges the samples that the replicas of an HA pair have of one series. Replicas come in order of preference.
@@ -19,9 +22,6 @@ pub enum Reduction {
     /// Removes the replica labels, and merges the samples with this function.
     Merge(ReplicaMerge),
 }
-
-/// Labels that tell HA replicas apart wherever they occur. Exporters do not use them for anything else.
-pub const SCRAPER_LABELS: [&str; 2] = ["prometheus_replica", "__replica__"];
 
 /// Which labels tell HA replicas apart, and how their series are merged.
 #[derive(Debug, Clone)]

@@ -4,6 +4,7 @@
 //! the disk records, which also reach routers, and the earliest one applies.
 
 use crate::member::{Membership, records::disks::Grouping};
+use model::select::replicas::SCRAPER_LABELS;
 use model::{
     push::{SeriesId, WriteBatch},
     tenant::Tenant,
@@ -11,7 +12,6 @@ use model::{
 };
 use receiver::ring::series_hash::GROUPING_STEPS;
 use std::collections::HashSet;
-use storage::compact::SCRAPER_LABELS;
 use tracing_mutex::parkinglot::RwLock;
 
 /// The time between two steps. It lets the series of a step end on their former owners, which can then cut them.
