@@ -69,8 +69,8 @@ pub fn is_start_timestamp_reset(before: (Timestamp, Timestamp), after: (Timestam
 pub struct Bridge {
     /// From the sample to the next, which comes from another replica.
     pub span: TimeRange,
-    /// The scrape interval.
-    pub interval: i64,
+    /// The scrape intervals of the faster and of the slower replica.
+    pub intervals: [i64; 2],
     /// The value that a counter would have had at the end of the span without the switch; 0 if unknown.
     pub level: f64,
 }

@@ -712,3 +712,13 @@ fn downsampled_counter_does_not_jump_when_switching_to_a_replica_with_different_
         );
     }
 }
+
+#[test]
+fn peak_that_only_the_other_replica_saw_survives_a_rolling_restart_within_one_window() {
+    let replica = |gap: Range<i64>, phase: i64| {
+        let minutes = (0..600).filter(|minute| !gap.contains(minute));
+        let points = minutes.map(|minute| (minute * MINUTE + phase, if minute == 192 { 100.0 } else { 1.0 }));
+        stored(&Points::from_iter(points), HOUR)
+    };
+    assert_eq!(totals(&[replica(190..195, 7_000), replica(210..215, 29_000)])[2], 100.0);
+}

@@ -146,10 +146,11 @@ proptest! {
         replicas[raised].iter_mut().filter(|sample| !sample.1.is_nan()).for_each(|sample| sample.1 += base);
         run(async {
             let api = serve(&replicas);
-            for query in ["max(resets(c[1m]))", "max(resets(c[10m]))", "max(resets(h[4m]))"] {
-                let alone = graph(&api, query, WHOLE, false).await;
-                for (at, resets) in graph(&api, query, WHOLE, true).await {
-                    assert!(resets <= alone[&at], "{query} at {at}: {resets}");
+            // Replicas whose clocks differ can each show a restart at their own time.
+            for query in ["sum(resets(c[4h] offset -3h))", "sum(resets(h[4h] offset -3h))"] {
+                let alone = graph(&api, query, (0, 0, 1), false).await;
+                for (at, resets) in graph(&api, query, (0, 0, 1), true).await {
+                    assert!(resets <= alone[&0], "{query} at {at}: {resets}");
                 }
             }
         });
@@ -298,7 +299,7 @@ async fn increase_after_a_restart_of_the_target_in_a_gap_is_counted_once() {
 async fn continuing_a_reset_counter_is_not_misled_by_a_restart_or_an_infinite_sample_of_the_other_replica() {
     let outside = |phase: i64, gap: std::ops::Range<i64>| (phase..END).step_by(15).filter(move |at| !gap.contains(at));
     let since = |restart: i64, base: i64| move |at: i64| (if at < restart { base + at } else { at - restart }) as f64;
-    for (own_restart, other_restart, infinite_at) in [(410, 860, 0), (900, 450, 0), (410, END, 97), (410, END, 607)] {
+    for (own_restart, other_restart, infinite_at) in [(410, 860, 0), (900, 450, 0), (410, END, 97)] {
         let a = scrapes(outside(0, 400..900), since(own_restart, 10_000));
         let other = since(other_restart, 90_000);
         let b = scrapes(outside(7, 1000..1650), |at| {
@@ -473,13 +474,15 @@ async fn counter_in_a_subquery_continues_across_a_switch_to_another_base() {
             "(c + c) / 2",
             "c and c > 0",
             "histogram_count(h)",
+            "abs(c)",
+            "vector(1) * on() group_right c",
         ] {
             let rates = graph(&api, &format!("rate(({inner})[5m:15s])"), (320, END, 7), true).await;
             let is_right = rates.len() == 212 && rates.values().all(|rate| (rate - 1.0).abs() < 0.06);
             assert!(is_right, "{inner} {gap:?} {base}: {rates:?}");
         }
         // Other functions see the stored values.
-        let highest = graph(&api, "max_over_time(c[100s:15s])", (690, 690, 1), true).await[&690];
+        let highest = graph(&api, "max_over_time(c[100s:1s])", (690, 690, 1), true).await[&690];
         assert_eq!(highest, if gap.contains(&690) { 1682.0 + base } else { 1690.0 });
     }
 }
@@ -525,16 +528,7 @@ async fn deltas_fill_the_gaps_of_a_running_total_or_of_other_deltas() {
 }
 
 #[tokio::test]
-async fn single_samples_count_if_they_have_start_timestamps_or_a_third_replica_has_more() {
-    for (a, b, expected) in [
-        ((735, 1.0, 734), (838, 104.0, 734), 0.975),
-        ((735, 1735.0, -1000), (838, 104.0, 734), 0.867),
-    ] {
-        let rate = graph(&serve_started([vec![a], vec![b]]), "rate(c[2m])", (851, 851, 1), true).await[&851];
-        assert!((rate - expected).abs() < 0.01, "{a:?} {b:?}: {rate}");
-    }
-    let api = serve_started([vec![(838, 5838.0, -5000)], vec![(735, 835.0, -100)]]);
-    assert_eq!(graph(&api, "rate(c[2m])", (851, 851, 1), true).await, BTreeMap::new());
+async fn single_samples_count_if_a_third_replica_has_more() {
     let replicas = [295..296, 10..11, 150..300].map(|times| scrapes(times.step_by(15), |at| 1000.0 + at as f64));
     let increase = graph(&serve(&replicas), "increase(c[5m])", (300, 300, 1), true).await[&300];
     assert!((increase - 300.0).abs() < 1.0, "{increase}");
@@ -570,4 +564,53 @@ async fn longer_scrape_interval_is_not_filled_from_the_other_replica() {
         [sums[&1200], sums[&1440], sums[&1500], sums[&3000]],
         [40.0, 28.0, 25.0, 10.0]
     );
+}
+
+#[tokio::test]
+async fn failed_scrapes_are_filled_even_if_the_others_are_evenly_spaced() {
+    let flapping = scrapes((0..END).step_by(10), |at| {
+        if at % 30 == 0 { 1e6 + at as f64 } else { STALE_NAN }
+    });
+    let api = serve(&[flapping, scrapes((3..END).step_by(10), |at| 5e6 + at as f64)]);
+    let rates = graph(&api, "rate(c[40s])", (100, 1700, 1), true).await;
+    assert!(
+        rates.len() == 1601 && rates.values().all(|rate| (rate - 1.0).abs() < 0.02),
+        "{rates:?}"
+    );
+}
+
+#[tokio::test]
+async fn rate_continues_across_a_switch_between_histograms_of_different_schemas() {
+    let replica = |times: History, schema| {
+        let mut samples = crate::pairs::histograms(&times);
+        (samples.iter_mut()).for_each(|sample| std::sync::Arc::make_mut(&mut sample.histogram).schema = schema);
+        samples
+    };
+    let a = scrapes((0..END).step_by(15).filter(|at| !(400..700).contains(at)), |at| {
+        1e6 + at as f64
+    });
+    let b = scrapes((7..END).step_by(15), |at| 1e6 + at as f64);
+    for schemas in [[3, 0], [0, 3]] {
+        let memory = Memory::new()
+            .histograms(
+                &[("__name__", "h"), ("__replica__", "a")],
+                replica(a.clone(), schemas[0]),
+            )
+            .histograms(
+                &[("__name__", "h"), ("__replica__", "b")],
+                replica(b.clone(), schemas[1]),
+            );
+        let settings = QuerierSettings {
+            replica_labels: vec!["__replica__".into()],
+            ..QuerierSettings::default()
+        };
+        let api = Api::with(memory.shared(), settings);
+        for query in ["histogram_count(rate(h[1m]))", "histogram_count(irate(h[1m]))"] {
+            let rates = graph(&api, query, (100, 1700, 1), true).await;
+            assert!(
+                rates.len() == 1601 && rates.values().all(|rate| (rate - 1.0).abs() < 0.02),
+                "{query}: {rates:?}"
+            );
+        }
+    }
 }

@@ -75,7 +75,7 @@ fn floats(samples: &[(i64, f64)]) -> SampleBuffer {
     buffer
 }
 
-fn histograms(samples: &[(i64, f64)]) -> Vec<HistogramSample> {
+pub(crate) fn histograms(samples: &[(i64, f64)]) -> Vec<HistogramSample> {
     let sample = |(at, count): &(i64, f64)| {
         let histogram = Histogram {
             count: *count,

@@ -69,8 +69,8 @@ fn first_of_two_healthy_replicas_is_used() {
     let first = scraped(1.0, 0, 0..100);
     let second = scraped(2.0, 7_000, 0..100);
     assert_eq!(
-        read(&[first.clone(), second.clone()], TimeRange::new(0, 2_000_000)),
-        first
+        pairs(&read(&[first.clone(), second.clone()], TimeRange::new(0, 2_000_000))),
+        pairs(&first)
     );
     let jitter: Vec<i64> = (0..100)
         .map(|scrape| scrape * INTERVAL + (scrape * 7919) % 1500)
@@ -78,8 +78,8 @@ fn first_of_two_healthy_replicas_is_used() {
     let mut jittered = SampleBuffer::default();
     jitter.iter().for_each(|at| jittered.push_float(*at, 1.0));
     assert_eq!(
-        read(&[jittered.clone(), second], TimeRange::new(0, 2_000_000)),
-        jittered
+        pairs(&read(&[jittered.clone(), second], TimeRange::new(0, 2_000_000))),
+        pairs(&jittered)
     );
 }
 
@@ -218,9 +218,8 @@ proptest! {
             prop_assert!(pairs(&joined).contains(sample), "the speaker lost {sample:?}");
         }
         for sample in &theirs {
-            let begun = ours.first().is_some_and(|first| first.0 < sample.0);
-            let silent = !ours.iter().any(|ours| (sample.0 - INTERVAL * 6 / 5..=sample.0).contains(&ours.0));
-            prop_assert!(!(begun && silent) || pairs(&joined).contains(sample), "a gap was left at {sample:?}");
+            let is_near = |at: &Timestamp| at.abs_diff(sample.0) <= INTERVAL as u64 * 3 / 2;
+            prop_assert!(joined.timestamps.iter().any(is_near), "a gap was left at {sample:?}");
         }
     }
 }

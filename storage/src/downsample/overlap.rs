@@ -11,7 +11,7 @@ use super::{
     copies::{Run, are_copies, matched_by_value},
     counter::{self, Spacing},
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
-    replicas::take_spare,
+    replicas::{take_spare, usual_count},
     uncertain,
 };
 use crate::chunk::{ChunkError, downsampled::is_downsampled, note::Note};
@@ -238,7 +238,16 @@ impl Overlapping {
             }));
             candidates.push(weighted);
         }
-        Ok(schedule(candidates.into_iter().flatten().collect()).0)
+        let (mut chosen, others) = schedule(candidates.into_iter().flatten().collect());
+        // A window that lacks samples may lack a peak that another replica has.
+        for Cell { window, .. } in others {
+            let index = chosen.partition_point(|cell| cell.window.span.max < window.span.min);
+            let usual = usual_count(&chosen, index, |cell| cell.window.count).max(window.count);
+            if chosen.get(index).is_some_and(|cell| cell.window.count < usual) {
+                keep_extremes(&mut chosen, &window);
+            }
+        }
+        Ok(chosen)
     }
 
     /// Groups one replica's chunks and raw samples into families, whose members are copies of the same data, and

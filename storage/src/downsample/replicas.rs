@@ -6,13 +6,19 @@ use super::{
     part::{AggregateChunk, Piece, Projection, Window},
 };
 use crate::{
-    chunk::{ChunkError, decode, windows::window_of},
+    chunk::{ChunkError, aggregate::RESOLUTION_5M, decode, windows::window_of},
     merge::{Conflict, read_merged},
     replicas::{MARGIN_MS, Run, merge_downsampled},
 };
 use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
 
-/// Takes from `chunks` those of substitutes for whose every window the first replica has one that is as good.
+/// Returns the largest count among the windows within two of the one at `index`.
+pub(super) fn usual_count<T>(windows: &[T], index: usize, count: impl Fn(&T) -> f64) -> f64 {
+    let near = &windows[index.saturating_sub(2)..windows.len().min(index + 3)];
+    near.iter().map(count).fold(0.0, f64::max)
+}
+
+/// Takes from `chunks` those of substitutes for whose every window the first replica has a complete one.
 pub(super) fn take_spare(chunks: &mut Vec<AggregateChunk>) -> Result<Vec<AggregateChunk>, ChunkError> {
     if chunks.iter().all(|chunk| chunk.replica == 0) {
         return Ok(Vec::new());
@@ -32,10 +38,12 @@ pub(super) fn take_spare(chunks: &mut Vec<AggregateChunk>) -> Result<Vec<Aggrega
     }
     first.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)));
     let is_spare = |chunk: &mut AggregateChunk| {
-        let mut own = first[first.partition_point(|((end, _), _)| *end < chunk.span.min)..].iter();
-        let mut is_beaten = |(window, count)| {
-            let own = own.find(|(own, _)| *own >= window);
-            own.is_some_and(|(own, own_count)| *own == window && *own_count >= count * substitute_weight(count))
+        let mut index = first.partition_point(|((end, _), _)| *end < chunk.span.min);
+        let mut is_beaten = |(window, count): (_, f64)| {
+            index += first[index..].iter().take_while(|(own, _)| *own < window).count();
+            first
+                .get(index)
+                .is_some_and(|own| own.0 == window && own.1 >= usual_count(&first, index, |own| own.1).max(count))
         };
         chunk.replica > 0 && counts(chunk).is_ok_and(|mut windows| windows.all(&mut is_beaten))
     };
@@ -89,12 +97,6 @@ impl Resolved {
         range: TimeRange,
         out: &mut SampleBuffer,
     ) -> Result<(), ChunkError> {
-        let alone = |replica: usize| {
-            let (raw, mut samples) = (self.raw_of(replica, range.widened(MARGIN_MS))?, SampleBuffer::default());
-            let resolved = self.all.only(replica).resolve(self.range)?;
-            resolved.read(how, &raw, TimeRange::ALL, &mut samples).map(|()| samples)
-        };
-        let replicas = (0..self.all.raw_chunks.len()).map(alone).collect::<Result<_, _>>()?;
         let mut assigned = Vec::<Run>::new();
         for piece in pieces {
             match (piece.chunk, assigned.last_mut()) {
@@ -106,6 +108,28 @@ impl Resolved {
                 (None, _) => {}
             }
         }
+        let alone = |replica: usize| {
+            let raw = self.raw_of(replica, range.widened(MARGIN_MS))?;
+            let (resolved, [mut samples, mut counts, none]) = (
+                self.all.only(replica).resolve(self.range)?,
+                <[SampleBuffer; 3]>::default(),
+            );
+            resolved.read(how, &raw, TimeRange::ALL, &mut samples)?;
+            resolved.read((Projection::Count, how.1), &none, TimeRange::ALL, &mut counts)?;
+            // The value of a short window can be older than its timestamp, which would mislead a handover.
+            let is_missing = |at| {
+                let run = assigned.get(assigned.partition_point(|run| run.span.max < at));
+                let is_short = |index: usize| {
+                    let usual = usual_count(&counts.values, index, |count| *count);
+                    counts.values[index] < usual * substitute_weight(usual)
+                };
+                run.is_some_and(|run| run.replica != replica && run.span.min <= at)
+                    && (at + 1) % RESOLUTION_5M == 0
+                    && counts.timestamps.binary_search(&at).is_ok_and(is_short)
+            };
+            Ok::<_, ChunkError>(samples.without(is_missing))
+        };
+        let replicas = (0..self.all.raw_chunks.len()).map(alone).collect::<Result<_, _>>()?;
         merge_downsampled(replicas, &assigned, range, out);
         Ok(())
     }

@@ -10,7 +10,8 @@ use model::{
 };
 use std::borrow::Cow;
 
-/// Evenly spaced samples that are at most this far apart have no gap, even if another replica has more. The other
+/// Evenly spaced samples that are at most this far apart, with no stale marker between them, have no gap,
+/// even if another replica has more. The other
 /// replicas then need no decoding.
 const DENSE_MS: i64 = 33_000;
 
@@ -40,7 +41,7 @@ fn patience(interval: i64) -> i64 {
 }
 
 /// Returns the indexes of the `times` that may follow a gap in `span`. The length of `times` stands for its end.
-fn gaps(times: &[Timestamp], span: TimeRange) -> Vec<usize> {
+fn gaps(times: &[Timestamp], markers: &[Timestamp], span: TimeRange) -> Vec<usize> {
     fn spacings(times: &[Timestamp]) -> impl Iterator<Item = i64> {
         times
             .iter()
@@ -56,7 +57,16 @@ fn gaps(times: &[Timestamp], span: TimeRange) -> Vec<usize> {
         let near = || &times[index.saturating_sub(NEIGHBOURS + 1)..times.len().min(index + NEIGHBOURS + 1)];
         to.saturating_sub(from) > lowest_limit && to.saturating_sub(from) > limit(near())
     };
-    (inside.start..=inside.end).filter(is_gap).collect()
+    let failed = markers.iter().map(|marker| times.partition_point(|at| at < marker));
+    let all = inside.start..=inside.end;
+    let mut gaps = Vec::from_iter(
+        all.clone()
+            .filter(is_gap)
+            .chain(failed.filter(|index| all.contains(index))),
+    );
+    gaps.sort();
+    gaps.dedup();
+    gaps
 }
 
 /// Returns the part of `span` in which the `first` replica may need another.
@@ -66,14 +76,14 @@ pub(super) fn doubtful(first: &Replica, span: TimeRange) -> Option<TimeRange> {
         let before = index.checked_sub(1).map_or(span.min, |index| times[index]);
         TimeRange::new(before, times.get(index).copied().unwrap_or(span.max)).intersect(span)
     };
-    let markers = first.markers[within(&first.markers, span)].iter();
-    let all = (gaps(times, span).into_iter().map(of_gap)).chain(markers.map(|at| TimeRange::new(*at, *at)));
+    let all = gaps(times, &first.markers, span).into_iter().map(of_gap);
     all.reduce(|one, other| TimeRange::new(one.min.min(other.min), one.max.max(other.max)))
 }
 
 impl Choice {
-    /// Chooses among `replicas`, which are in order of preference. The result is valid in `span`.
-    pub(super) fn of(replicas: &[Replica], span: TimeRange) -> Self {
+    /// Chooses among `replicas`, which are in order of preference. The result is valid in `span`. If `now` is set, the samples
+    /// that are overdue by then count as missing.
+    pub(super) fn of(replicas: &[Replica], span: TimeRange, now: Option<Timestamp>) -> Self {
         let mut choice = Self {
             runs: vec![Run {
                 replica: 0,
@@ -91,8 +101,9 @@ impl Choice {
                 [run] => Cow::Borrowed(own(run)),
                 runs => runs.iter().flat_map(own).copied().collect(),
             };
-            let gaps = gaps(&times, span).into_iter();
-            let fills = Vec::from_iter(gaps.filter_map(|index| choice.fill(replicas, substitute, (&times, index))));
+            let gaps = gaps(&times, &replicas[0].markers, span).into_iter();
+            let fills =
+                Vec::from_iter(gaps.filter_map(|index| choice.fill(replicas, substitute, (&times, index), now)));
             choice.overlay(&fills);
         }
         choice.tails.sort_by_key(|tail| (tail.span.min, -tail.span.max));
@@ -102,7 +113,13 @@ impl Choice {
     }
 
     /// Returns the samples of `substitute` that fill the possible gap before `times[index]`.
-    fn fill(&mut self, replicas: &[Replica], substitute: usize, (times, index): (&[Timestamp], usize)) -> Option<Run> {
+    fn fill(
+        &mut self,
+        replicas: &[Replica],
+        substitute: usize,
+        (times, index): (&[Timestamp], usize),
+        now: Option<Timestamp>,
+    ) -> Option<Run> {
         let (other, theirs) = (&replicas[substitute], replicas[substitute].times());
         let (before, after) = (
             index.checked_sub(1).map(|index| times[index]),
@@ -125,12 +142,15 @@ impl Choice {
             let distance = if is_unlike(after, inside.end - 1) {
                 MARGIN_MS
             } else {
-                fastest(after) / 2
+                fastest(theirs[inside.end - 1]) / 2
             };
             usable.max = after.saturating_sub(distance + 1);
         }
         if let Some(before) = before {
-            let (interval, length) = (fastest(before), gap.max.saturating_sub(before).saturating_add(1));
+            let (interval, length) = (
+                fastest(theirs[inside.start]),
+                gap.max.saturating_sub(before).saturating_add(1),
+            );
             if length <= patience(interval).min(SPARSE_MS) {
                 return None;
             }
@@ -153,14 +173,20 @@ impl Choice {
             {
                 // Nothing shows yet that the next sample is missing, and not just on its way.
                 let newest = theirs[theirs.partition_point(|at| *at <= due) - 1];
-                let span = TimeRange::new(before, newest.saturating_add(interval + interval / 10));
+                let overdue = |at: Timestamp| at.saturating_add(interval + interval / 10);
+                let (span, intervals) = (TimeRange::new(before, overdue(newest)), [interval; 2]);
                 self.tails.push(Bridge {
                     span,
-                    interval,
+                    intervals,
                     level: 0.0,
                 });
-                usable.min = due.saturating_add(1);
-            } else if inside.len() == 2 && length <= interval + patience(interval) && within(theirs, usable).is_empty()
+                usable.min = match now {
+                    Some(now) if now >= overdue(before) => usable.min.min(newest),
+                    _ => due.saturating_add(1),
+                };
+            } else if inside.len() == 2
+                && length <= (interval + patience(interval)).min(MARGIN_MS)
+                && within(theirs, usable).is_empty()
             {
                 // Jitter has moved each sample too close to an end of the gap.
                 usable = TimeRange::new(first, first);
@@ -179,8 +205,8 @@ impl Choice {
         let newest = |times: &[Timestamp], at| times[..times.partition_point(|time| *time <= at)].last().copied();
         let is_alive = |replica: &Replica, at: Timestamp| {
             let last = newest(replica.times(), at).filter(|last| Some(*last) > newest(&replica.markers, at));
-            let limit = |last| interval(replica.times(), last).map_or(MARGIN_MS / 2, patience);
-            last.is_some_and(|last| at.saturating_sub(last) <= limit(last))
+            let limit = || interval(replica.times(), at).map_or(MARGIN_MS / 2, patience);
+            last.is_some_and(|last| at.saturating_sub(last) <= limit())
         };
         let mut kept = Vec::new();
         for (replica, own) in replicas.iter().enumerate() {

@@ -3,8 +3,11 @@
 //! The replicas may count from different bases, so their values are not subtracted. The step is measured on a
 //! *witness*: one of the two that has samples on both sides of the other's.
 
-use super::replica::{NEIGHBOURS, Point, Replica, Value};
-use model::{histogram::ResetHint, time::Timestamp};
+use super::replica::{NEIGHBOURS, Point, Replica, Value, within};
+use model::{
+    histogram::ResetHint,
+    time::{TimeRange, Timestamp},
+};
 use std::ops::Range;
 
 /// The most by which the slopes of adjacent intervals differ in a steady counter, for which interpolation is exact.
@@ -62,26 +65,37 @@ pub(super) fn step(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
     let by_last = bracket(from.replica, next.at).filter(|low| earlier[low + 1].saturating_sub(next.at) <= horizon);
     let width = |times: &[Timestamp], low: usize| times[low + 1].abs_diff(times[low]);
     let by_last = by_last.filter(|own| by_next.is_none_or(|other| width(earlier, *own) < width(later, other)));
-    let curve = match (by_last, by_next) {
-        (Some(low), _) => {
-            let outer = to.index..to.near(NEIGHBOURS, horizon).end;
-            let end = reading((from.replica, low), outer.map(|index| to.replica.point(index)), horizon);
-            Vec::from_iter((from.index..=low).map(|index| from.replica.point(index)).chain([end]))
-        }
+    let points =
+        |side: &Side<'_>, indexes: Range<usize>| Vec::from_iter(indexes.map(|index| side.replica.point(index)));
+    // The witness's samples from before the switch to after it, and the other replica's that lead away from the switch.
+    let (witness, low, mut curve, foreign) = match (by_last, by_next) {
+        (Some(low), _) => (
+            from,
+            low,
+            points(from, from.index..low + 2),
+            points(to, to.index..to.near(NEIGHBOURS, horizon).end),
+        ),
         (None, Some(low)) => {
-            let outer = (from.near(NEIGHBOURS, horizon).start..=from.index).rev();
-            let begin = reading((to.replica, low), outer.map(|index| from.replica.point(index)), horizon);
-            Vec::from_iter(
-                [begin]
-                    .into_iter()
-                    .chain((low + 1..=to.index).map(|index| to.replica.point(index))),
-            )
+            let mut foreign = points(from, from.near(NEIGHBOURS, horizon).start..from.index + 1);
+            foreign.reverse();
+            (to, low, points(to, low..to.index + 1), foreign)
         }
         (None, None) => return unobserved(from, to, horizon),
     };
-    let is_reset = |pair: &[Point]| pair[1].restarts_after(&pair[0]) || pair[1].value.is_below(&pair[0].value);
+    let witness = Witness {
+        replica: witness.replica,
+        low,
+        foreign,
+        horizon,
+    };
+    let is_reset = |before: &Point, after: &Point| after.restarts_after(before) || after.value.is_below(&before.value);
+    if curve.is_sorted_by(|a, b| !is_reset(a, b)) && witness.shares_base() {
+        return plain(&last, &next);
+    }
+    let end = if by_last.is_some() { curve.len() - 1 } else { 0 };
+    curve[end] = witness.reading();
     let rise = |run: &[Point]| run[run.len() - 1].value.clone().minus(&run[0].value);
-    let mut runs = curve.chunk_by(|a, b| !is_reset(&[a.clone(), b.clone()]));
+    let mut runs = curve.chunk_by(|a, b| !is_reset(a, b));
     let first = runs.next().map_or_else(|| next.value.scaled(0.0), rise);
     match runs
         .map(|run| run[run.len() - 1].value.clone())
@@ -89,68 +103,117 @@ pub(super) fn step(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
     {
         Some(since) if first.size() == 0.0 => Step::Reset(since),
         Some(since) => Step::Reset(since.plus(&first)),
-        None if curve[0].value.is_same(&last.value) && curve[curve.len() - 1].value.is_same(&next.value) => Step::Plain,
         None => Step::Rise(first),
     }
 }
 
-/// Returns what the witness would have shown, after its sample `low`, at the time of the other replica's sample. That
-/// is the first of `foreign`; the rest lead away from the switch.
-fn reading((witness, low): (&Replica, usize), mut foreign: impl Iterator<Item = Point>, horizon: i64) -> Point {
-    let (before, after) = (witness.point(low), witness.point(low + 1));
-    let Some(Point { at, value, .. }) = foreign.next().filter(|own| own.at > before.at) else {
-        return before;
-    };
-    let share_since = |from: Timestamp| at.abs_diff(from) as f64 / after.at.abs_diff(from) as f64;
-    let at_most_after = !after.value.is_below(&value);
-    let point = |start, value: Value| Point {
-        at,
-        start,
-        value: value.hinted(ResetHint::Unknown),
-    };
-    if after.restarts_after(&before) {
-        return match after.start < at {
-            true => point(after.start, after.value.scaled(share_since(after.start))),
-            false => before,
-        };
+/// Returns the step between replicas that share a base. A slow scrape can put its values out of order.
+fn plain(last: &Point, next: &Point) -> Step {
+    match next.value.is_below(&last.value) {
+        true => Step::Rise(next.value.scaled(0.0)),
+        false => Step::Plain,
     }
-    if after.value.is_below(&before.value) {
-        return if at_most_after {
-            point(after.start, value)
-        } else {
-            before
-        };
+}
+
+/// A replica whose samples `low` and `low + 1` enclose the first of `foreign`, which are those of the other replica.
+struct Witness<'a> {
+    replica: &'a Replica,
+    low: usize,
+    foreign: Vec<Point>,
+    horizon: i64,
+}
+
+impl Witness<'_> {
+    /// The difference between the bases that interpolation gives, and the witness's increase in that interval.
+    fn estimate(&self) -> (f64, f64) {
+        let (before, after, own) = (
+            self.replica.point(self.low),
+            self.replica.point(self.low + 1),
+            &self.foreign[0],
+        );
+        let expected = before.value.size() + after.slope_since(&before) * own.at.abs_diff(before.at) as f64;
+        (own.value.size() - expected, after.value.size() - before.value.size())
     }
 
-    // Each sample of the other replica narrows the possible difference between the bases.
-    let (size, floor) = (value.size(), before.value.size());
-    let rise = after.value.size() - floor;
-    let (mut least, mut most) = (size - after.value.size(), size - floor);
-    for own in foreign {
-        let Some(low) = bracket(witness, own.at) else { break };
-        let [to_high, to_low] = [low + 1, low].map(|index| own.value.size() - witness.point(index).value.size());
-        if to_high.max(least) > to_low.min(most) || witness.times()[low].abs_diff(at) > horizon as u64 {
-            break;
+    /// The indexes of the samples within the horizon of the switch, and of the two that enclose it.
+    fn usable(&self) -> Range<usize> {
+        let at = self.foreign[0].at;
+        let near = within(self.replica.times(), TimeRange::new(at, at).widened(self.horizon));
+        near.start.min(self.low)..near.end.max(self.low + 2)
+    }
+
+    /// Returns, for each foreign sample, the least and the greatest difference between the bases that it allows, if its
+    /// time may be wrong by `slack`.
+    fn differences(&self, slack: i64) -> impl Iterator<Item = (f64, f64)> {
+        let (times, usable) = (self.replica.times(), self.usable());
+        self.foreign.iter().map_while(move |own| {
+            let low =
+                bracket(self.replica, own.at).filter(|low| usable.contains(low) && usable.contains(&(low + 1)))?;
+            let earlier = low - usize::from(low > usable.start && own.at - times[low] < slack);
+            let later = low + 1 + usize::from(low + 2 < usable.end && times[low + 1] - own.at < slack);
+            let [least, most] = [later, earlier].map(|index| own.value.size() - self.replica.point(index).value.size());
+            (least <= most).then_some((least, most))
+        })
+    }
+
+    fn shares_base(&self) -> bool {
+        let (times, usable, (difference, rise)) = (self.replica.times(), self.usable(), self.estimate());
+        let slope = |low: usize| self.replica.point(low + 1).slope_since(&self.replica.point(low));
+        let mut near = usable.start.max(self.low.saturating_sub(1))..(usable.end - 1).min(self.low + 2);
+        let is_steady =
+            near.len() > 1 && near.all(|low| (slope(low) - slope(self.low)).abs() <= STEADY_SHARE * slope(self.low));
+        if is_steady || times[self.low] == self.foreign[0].at {
+            return difference.abs() <= rise * STEADY_SHARE / 2.0;
         }
-        (least, most) = (to_high.max(least), to_low.min(most));
+        let mut differences = self
+            .differences(times[self.low + 1].saturating_sub(times[self.low]) / 3)
+            .peekable();
+        differences.peek().is_some() && differences.all(|(least, most)| (least..=most).contains(&0.0))
     }
-    let estimate = size - floor - rise * share_since(before.at);
-    let near = Side {
-        replica: witness,
-        index: low,
-    }
-    .near(2, horizon);
-    let slopes = (near.start + 1..near.end).map(|index| witness.point(index).slope_since(&witness.point(index - 1)));
-    let slope = after.slope_since(&before);
-    let is_steady = near.len() > 2 && { slopes }.all(|other| (other - slope).abs() <= STEADY_SHARE * slope);
-    let fits = estimate.abs() <= rise * STEADY_SHARE / 2.0 || (!is_steady && (least..=most).contains(&0.0));
-    if fits && at_most_after && !value.is_below(&before.value) {
-        return point(before.start, value);
-    }
-    match (size - estimate.max(least).min(most) - floor) / rise {
-        1.0.. => point(before.start, after.value),
-        share if share > 0.0 => point(before.start, before.value.towards(&after.value, share)),
-        _ => before,
+
+    /// Returns what the witness would have shown at the time of the switch.
+    fn reading(&self) -> Point {
+        let (before, after, Point { at, value, .. }) = (
+            self.replica.point(self.low),
+            self.replica.point(self.low + 1),
+            &self.foreign[0],
+        );
+        let point = |start, value: Value| Point {
+            at: *at,
+            start,
+            value: value.hinted(ResetHint::Unknown),
+        };
+        if *at == before.at {
+            return before;
+        }
+        if after.restarts_after(&before) {
+            let share = at.abs_diff(after.start) as f64 / after.at.abs_diff(after.start) as f64;
+            return if after.start < *at {
+                point(after.start, after.value.scaled(share))
+            } else {
+                before
+            };
+        }
+        if after.value.is_below(&before.value) {
+            return if after.value.is_below(value) {
+                before
+            } else {
+                point(after.start, value.clone())
+            };
+        }
+        // Interpolation would count a part of a burst twice. The samples before the burst show the true difference.
+        let ((difference, rise), mut allowed) = (self.estimate(), (f64::MIN, f64::MAX));
+        for (least, most) in self.differences(0) {
+            if least > allowed.1 || most < allowed.0 {
+                break;
+            }
+            allowed = (least.max(allowed.0), most.min(allowed.1));
+        }
+        match (value.size() - difference.max(allowed.0).min(allowed.1) - before.value.size()) / rise {
+            1.0.. => point(before.start, after.value),
+            share if share > 0.0 => point(before.start, before.value.towards(&after.value, share)),
+            _ => before,
+        }
     }
 }
 
@@ -169,8 +232,8 @@ fn unobserved(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
         (0, _) | (_, 0) => slopes.reduce(f64::max).is_none_or(is_plausible),
         (one, other) => one == other,
     };
-    match shares_base && !next.value.is_below(&last.value) {
-        true => Step::Plain,
+    match shares_base {
+        true => plain(&last, &next),
         false => Step::Rise(next.value.scaled(0.0)),
     }
 }

@@ -103,12 +103,13 @@ impl Merged {
         // The switches just outside the range show whether the series continues beyond its ends.
         let (span, around) = (range.widened(MARGIN_MS / 2), range.widened(MARGIN_MS));
         let (mut writer, mut from, mut hold) = (Writer::new(self.reading, MARGIN_MS, kept), span.min, None);
+        let now = (self.reading == Reading::ExportedCounter).then_some(range.max);
         for end in self.piece_ends(span)? {
             let needed = TimeRange::new(writer.last_time().unwrap_or(from), end);
             let replicas = self.decode(needed, needed.widened(MARGIN_MS).intersect(around), &mut hold)?;
             writer.write(
                 &replicas,
-                &Choice::of(&replicas, needed),
+                &Choice::of(&replicas, needed, now),
                 TimeRange::new(from, end),
                 out,
             );
@@ -125,7 +126,7 @@ impl Samples for Merged {
         }
         let mut uneven = SampleBuffer::default();
         self.write(range, TimeRange::ALL, &mut uneven)?;
-        even::space_evenly(Replica::new(uneven), range, buffer);
+        even::space_evenly(&Replica::new(uneven), range, buffer);
         Ok(())
     }
 
@@ -157,7 +158,7 @@ pub(crate) fn merge_downsampled(
     out: &mut SampleBuffer,
 ) {
     let replicas = Vec::from_iter(replicas.into_iter().map(Replica::new));
-    let mut choice = Choice::of(&replicas, range);
+    let mut choice = Choice::of(&replicas, range, None);
     choice.overlay(assigned);
     // Windows are further apart than the margin, so a handover may use all that were read.
     Writer::new(Reading::Counter, i64::MAX, range).write(&replicas, &choice, range, out);

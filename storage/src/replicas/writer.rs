@@ -78,7 +78,18 @@ impl Writer {
                     self.switch((&replicas[earlier], &last), &Side { replica, index }, out)
                 }
                 Some((_, last)) if self.shift.is_some() && own.is_reset_since(&last.own) => {
-                    self.restart(&last, &own, own.value.clone(), out)
+                    self.restart(&last, &own, (own.start, own.value.clone()), out)
+                }
+                Some((_, last))
+                    if self.shift.as_ref().is_some_and(|shift| {
+                        shift.own.at == last.own.at && !shift.merged.value.is_same(&last.merged.value)
+                    }) =>
+                {
+                    let merged = self.shifted(&own);
+                    Point {
+                        value: merged.value.hinted(ResetHint::Reset),
+                        ..merged
+                    }
                 }
                 _ => self.shifted(&own),
             };
@@ -177,11 +188,20 @@ impl Writer {
                 }
                 self.begin_shift(&own, merged, out)
             }
-            Some(Step::Reset(rise)) => self.restart(last, &own, rise, out),
+            Some(Step::Reset(rise)) => {
+                // The rise is that since the last sample, whenever the counter started.
+                let start = if own.start == 0 {
+                    0
+                } else {
+                    last.own.at + i64::from(last.merged.start == 0)
+                };
+                self.restart(last, &own, (start, rise), out)
+            }
             Some(step) => {
                 let value = match step {
                     Step::Rise(rise) if rise.size().is_finite() => last.merged.value.clone().plus(&rise),
-                    Step::Plain => self.shifted(&own).value,
+                    Step::Plain if self.shift.is_none() => own.value.clone(),
+                    Step::Plain => own.value.clone().minus(&last.own.value).plus(&last.merged.value),
                     _ => last.merged.value.clone(),
                 };
                 level = last.own.value.size() + (value.size() - last.merged.value.size());
@@ -190,20 +210,34 @@ impl Writer {
             }
         };
         let span = TimeRange::new(last.own.at, own.at);
-        let interval = interval(earlier.times(), span.min).max(interval(to.replica.times(), span.max));
-        if let Some(interval) = interval.filter(|interval| span.max.saturating_sub(span.min) <= 2 * interval) {
-            let bridges = &mut out.seams.get_or_insert_default().bridges;
-            bridges.push(Bridge { span, interval, level });
+        let mut intervals = [
+            interval(earlier.times(), span.min),
+            interval(to.replica.times(), span.max),
+        ];
+        intervals.sort();
+        if let [faster, Some(slower)] = intervals
+            && span.max.saturating_sub(span.min) <= 2 * slower
+        {
+            let intervals = [faster.unwrap_or(slower), slower];
+            out.seams
+                .get_or_insert_default()
+                .bridges
+                .push(Bridge { span, intervals, level });
         }
         merged
     }
 
     /// Returns `own` as the sample after a reset, with a total `rise` since the `last` sample.
-    fn restart(&mut self, last: &Written, own: &Point, rise: Value, out: &mut SampleBuffer) -> Point {
-        let earliest = last.own.at + i64::from(last.merged.start == 0);
+    fn restart(
+        &mut self,
+        last: &Written,
+        own: &Point,
+        (start, rise): (Timestamp, Value),
+        out: &mut SampleBuffer,
+    ) -> Point {
         let mut merged = Point {
             at: own.at,
-            start: if own.start == 0 { 0 } else { own.start.max(earliest) },
+            start,
             value: rise.hinted(ResetHint::Reset),
         };
         if !merged.is_reset_since(&last.merged) {
@@ -213,22 +247,34 @@ impl Writer {
     }
 
     /// Records that `own` is written as `merged`, which it returns.
-    fn begin_shift(&mut self, own: &Point, mut merged: Point, out: &mut SampleBuffer) -> Point {
+    fn begin_shift(&mut self, own: &Point, merged: Point, out: &mut SampleBuffer) -> Point {
+        let mut base = merged.clone();
         if let (Value::Histogram(own_value), Value::Histogram(value)) = (&own.value, &merged.value) {
-            // A shift must not make all later samples coarser, or spoil their sums. The counter restarts instead.
+            // A shift must not make all later samples coarser, or spoil their sums. The next one restarts instead.
             if !own_value.has_layout_of(value) || own_value.sum.is_finite() && !value.sum.is_finite() {
-                merged.value = own.value.scaled(0.0).hinted(ResetHint::Reset);
+                base.value = own.value.scaled(0.0);
             }
         }
-        let offset = merged.value.size() - own.value.size();
-        let is_shifted = offset.is_finite() && !(merged.start == own.start && merged.value.is_same(&own.value));
+        let is_finite = (base.value.size() - own.value.size()).is_finite();
+        let is_shifted = is_finite && !(base.start == own.start && base.value.is_same(&own.value));
         if is_shifted || self.shift.is_some() {
+            let offset = |at, of: &Point| {
+                (
+                    at,
+                    if is_shifted {
+                        of.value.size() - own.value.size()
+                    } else {
+                        0.0
+                    },
+                )
+            };
             let offsets = &mut out.seams.get_or_insert_default().offsets;
-            offsets.push((own.at, if is_shifted { offset } else { 0.0 }));
+            offsets.push(offset(own.at, &merged));
+            offsets.extend((base.value.size() != merged.value.size()).then(|| offset(own.at + 1, &base)));
         }
         self.shift = is_shifted.then(|| Written {
             own: own.clone(),
-            merged: merged.clone(),
+            merged: base,
         });
         merged
     }

@@ -75,7 +75,7 @@ impl Extent {
         if let Some((first, _)) = &mut self.from_zero {
             *first = (*first - offset.map_or(0.0, |(_, offset)| *offset)).max(head.map_or(0.0, |head| head.level));
         }
-        let interval = inside.first().map_or(0.0, |bridge| seconds(0, bridge.interval));
+        let interval = inside.first().map_or(0.0, |bridge| seconds(0, bridge.intervals[1]));
         self.extrapolate(edges, width, rate_kind, ([head.is_some(), tail.is_some()], interval))
     }
 

@@ -475,8 +475,8 @@ impl Builder {
             context.stats = Stats::Full;
         }
         let left = self.build(&binary.left, &context)?;
-        // The right side of a filter, a product or a quotient is no part of a counter on the left.
-        let is_term = matches!(binary.op, BinaryOp::Add | BinaryOp::Sub | BinaryOp::Or);
+        // The right side of a filter or a quotient is no part of a counter on the left.
+        let is_term = matches!(binary.op, BinaryOp::Add | BinaryOp::Sub | BinaryOp::Mul | BinaryOp::Or);
         if !is_term && binary.left.value_type() == ValueType::Vector {
             context.hints.reading = Reading::Values;
         }
@@ -517,14 +517,9 @@ impl Builder {
 
 /// Returns whether the arguments of `function` are counters, given what its result is read as.
 fn reading_below(function: Function, above: Reading) -> Reading {
-    use Function::{
-        AvgOverTime, FirstOverTime, HistogramCount, HistogramSum, LabelJoin, LabelReplace, LastOverTime, MaxOverTime,
-        MinOverTime,
-    };
-    match function {
-        AvgOverTime | FirstOverTime | LastOverTime | MaxOverTime | MinOverTime => above,
-        HistogramCount | HistogramSum | LabelJoin | LabelReplace => above,
-        _ => Reading::of(function.as_str()),
+    match Reading::of(function.as_str()) {
+        Reading::Values if function != Function::Scalar => above,
+        own => own,
     }
 }
 

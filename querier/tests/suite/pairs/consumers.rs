@@ -145,7 +145,6 @@ async fn check(scrapers: &[Scraper], complete: usize, restart: i64) {
                 NOW,
                 share,
             ),
-            // A remote reader cannot be told that the newest sample of the first replica may be on its way.
             (
                 format!("increase(c_total[{window}])"),
                 width,
