@@ -27,7 +27,8 @@ struct Graph {
 
 impl Graph {
     fn new() -> Self {
-        let start = (now_ms() / MINUTE - 55) * MINUTE;
+        // The graph ends before the margin in which new samples can change a merge of HA replicas.
+        let start = (now_ms() / MINUTE - 65) * MINUTE;
         Self { start }
     }
 

@@ -114,11 +114,14 @@ impl Build {
     pub(super) fn run(&self) -> Result<Option<BlockMeta>, CompactError> {
         let mut history = ReplicaHistory::of(&self.meta);
         (self.inputs.iter()).for_each(|block| history.extend(ReplicaHistory::of(&block.meta)));
-        let inherited = history.external.clone();
+        // A thinned block has the replica labels in its series, so the next merge must look for them there.
         let is_external = |name: &&String| self.inputs.iter().any(|block| block.visible.get(name).is_some());
-        history
-            .external
-            .extend(self.replica_labels().iter().filter(is_external).cloned());
+        let external = self
+            .replica_labels()
+            .iter()
+            .filter(is_external)
+            .filter(|_| !self.thins());
+        history.external.extend(external.cloned());
         let mut attempt = Attempt {
             build: self,
             history,
@@ -126,7 +129,6 @@ impl Build {
         };
         if self.thins() {
             attempt.thinning = Some(attempt.repeat(Attempt::survey)?);
-            attempt.history.external = inherited;
         }
         let written = attempt.repeat(Attempt::write)?;
         if let Some(meta) = &written {
@@ -247,7 +249,7 @@ impl Attempt<'_> {
             .meta
             .thanos
             .as_ref()
-            .filter(|_| self.history.external.contains(name))?;
+            .filter(|_| self.history.external.contains(name) || block.visible.get(name).is_some())?;
         thanos.labels.get(name).map(String::as_str)
     }
 
@@ -374,7 +376,13 @@ impl Attempt<'_> {
         let is_split = |a: &Part, b: &Part| {
             let names = self.replica_labels().iter().zip(a.replica.iter().zip(&b.replica));
             let mut differing = names.filter(|(_, (one, other))| one != other);
-            differing.all(|(name, _)| !self.history.external.contains(name))
+            let is_external = |name: &String| {
+                self.history.external.contains(name)
+                    || [a, b]
+                        .iter()
+                        .any(|part| self.inputs[part.input].visible.get(name).is_some())
+            };
+            differing.all(|(name, _)| !is_external(name))
                 && [a, b]
                     .iter()
                     .all(|part| part.replica.iter().any(|value| !value.is_empty()) || !is_merged(part))
@@ -393,8 +401,10 @@ impl Attempt<'_> {
         extras::carry(&*self.fs, inputs, rename, || self.check_cancelled(), writer)
     }
 
-    fn is_replica_label(&self, labels: &Labels, name: &str) -> bool {
-        self.removed_labels().iter().any(|replica| replica == name) && self.history.is_replica_label(labels, name)
+    fn is_replica_label(&self, block: &LocalBlock, labels: &Labels, name: &str) -> bool {
+        self.removed_labels().iter().any(|replica| replica == name)
+            && block.visible.get(name).is_none()
+            && self.history.is_replica_label(labels, name)
     }
 
     /// The labels of a series in the result; `None` if relabelling drops it.
@@ -407,7 +417,7 @@ impl Attempt<'_> {
                 let value = block.visible.get(name).or(labels.get(name))?;
                 Some((name, kept_value(name, value)?))
             });
-            let shared = labels.without(|name| self.is_replica_label(&labels, name));
+            let shared = labels.without(|name| self.is_replica_label(block, &labels, name));
             labels = shard
                 .into_iter()
                 .fold(shared, |shared, (name, value)| shared.with(name, value));
@@ -550,7 +560,7 @@ impl Attempt<'_> {
         });
 
         let value = |name: &String| {
-            let own = || labels.get(name).filter(|_| self.is_replica_label(&labels, name));
+            let own = || labels.get(name).filter(|_| self.is_replica_label(block, &labels, name));
             self.external_value(block, name).or_else(own).unwrap_or("").to_owned()
         };
         let replica: Vec<String> = self.removed_labels().iter().map(value).collect();

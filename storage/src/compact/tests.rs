@@ -159,7 +159,7 @@ fn thinning_keeps_labels_and_values_and_only_the_samples_that_queries_read() {
         (r#"{ha="a", m="a", z="z"}"#, first().collect()),
         (
             r#"{ha="b", m="a", z="z"}"#,
-            (0..=10).chain(20..=40).chain(110..120).collect(),
+            (0..=10).chain(20..=40).chain(109..120).collect(),
         ),
         (r#"{exported_ha="db1", ha="a", m="b", z="z"}"#, first().collect()),
         (r#"{exported_ha="db2", ha="a", m="b", z="z"}"#, first().collect()),
@@ -169,7 +169,7 @@ fn thinning_keeps_labels_and_values_and_only_the_samples_that_queries_read() {
         ),
         (
             r#"{m="c", prometheus_replica="prometheus-k-1", z="z"}"#,
-            (0..=10).chain(110..120).collect(),
+            (0..=10).chain(109..120).collect(),
         ),
         (
             r#"{m="c", prometheus_replica="prometheus-k-shard-1-0", z="z"}"#,

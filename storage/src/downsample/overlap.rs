@@ -11,7 +11,7 @@ use super::{
     copies::{Run, are_copies, matched_by_value},
     counter::{self, Spacing},
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
-    replicas::{take_spare, usual_count},
+    substitutes::{LEAST_WEIGHT, substitute_weight, take_spare, usual_count},
     uncertain,
 };
 use crate::chunk::{ChunkError, downsampled::is_downsampled, note::Note};
@@ -21,16 +21,6 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use std::ops::Range;
-
-/// Weight factor for a window that overlaps data of a more preferred HA replica. It is below 1 so that scrape jitter
-/// alone does not cause a switch of replica. Replicas without data at that time have no effect, because whether a query
-/// reads them depends on its range.
-pub(super) fn substitute_weight(count: f64) -> f64 {
-    (1.0 - 1.5 / count).max(LEAST_WEIGHT)
-}
-
-/// The lowest [`substitute_weight`].
-const LEAST_WEIGHT: f64 = 0.75;
 
 /// A tie-breaking weight, added once per window and twice per raw sample, so that finer data is preferred.
 const DETAIL_WEIGHT: f64 = 1e-6;

@@ -1,54 +1,17 @@
-//! Reads a downsampled counter from several HA replicas, and skips the chunks of substitutes that cannot be chosen.
+//! Reads a downsampled counter from several HA replicas.
 
 use super::{
     counter::Spacing,
-    overlap::{Resolved, substitute_weight},
-    part::{AggregateChunk, Piece, Projection, Window},
+    overlap::Resolved,
+    part::{Piece, Projection, Window},
+    substitutes::{substitute_weight, usual_count},
 };
 use crate::{
-    chunk::{ChunkError, aggregate::RESOLUTION_5M, decode, windows::window_of},
+    chunk::{ChunkError, aggregate::RESOLUTION_5M, decode},
     merge::{Conflict, read_merged},
     replicas::{MARGIN_MS, Run, merge_downsampled},
 };
 use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
-
-/// Returns the largest count among the windows within two of the one at `index`.
-pub(super) fn usual_count<T>(windows: &[T], index: usize, count: impl Fn(&T) -> f64) -> f64 {
-    let near = &windows[index.saturating_sub(2)..windows.len().min(index + 3)];
-    near.iter().map(count).fold(0.0, f64::max)
-}
-
-/// Takes from `chunks` those of substitutes for whose every window the first replica has a complete one.
-pub(super) fn take_spare(chunks: &mut Vec<AggregateChunk>) -> Result<Vec<AggregateChunk>, ChunkError> {
-    if chunks.iter().all(|chunk| chunk.replica == 0) {
-        return Ok(Vec::new());
-    }
-    let counts = |chunk: &AggregateChunk| {
-        let (mut counts, resolution) = (SampleBuffer::default(), chunk.resolution);
-        chunk.read(Projection::Count, TimeRange::ALL, &mut counts)?;
-        let windows = counts
-            .timestamps
-            .into_iter()
-            .map(move |at| (window_of(at, resolution).max, resolution));
-        Ok::<_, ChunkError>(windows.zip(counts.values))
-    };
-    let mut first = Vec::new();
-    for chunk in chunks.iter().filter(|chunk| chunk.replica == 0) {
-        first.extend(counts(chunk)?);
-    }
-    first.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)));
-    let is_spare = |chunk: &mut AggregateChunk| {
-        let mut index = first.partition_point(|((end, _), _)| *end < chunk.span.min);
-        let mut is_beaten = |(window, count): (_, f64)| {
-            index += first[index..].iter().take_while(|(own, _)| *own < window).count();
-            first
-                .get(index)
-                .is_some_and(|own| own.0 == window && own.1 >= usual_count(&first, index, |own| own.1).max(count))
-        };
-        chunk.replica > 0 && counts(chunk).is_ok_and(|mut windows| windows.all(&mut is_beaten))
-    };
-    Ok(chunks.extract_if(.., is_spare).collect())
-}
 
 impl Resolved {
     fn raw_of(&self, replica: usize, range: TimeRange) -> Result<SampleBuffer, ChunkError> {

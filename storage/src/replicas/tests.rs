@@ -101,7 +101,7 @@ fn thinning_keeps_the_ends_of_a_block_and_the_hours_around_an_outage() {
     let first = scrapes((0..8 * 3600).step_by(15).filter(|at| !(12_000..12_300).contains(at)));
     let spans = unread(vec![first, scrapes((8..8 * 3600).step_by(15))], BLOCK);
     let minutes = Vec::from_iter(spans.iter().map(|span| (span.min / 60_000, (span.max + 1) / 60_000)));
-    assert_eq!(minutes, [(10, 120), (300, 470)]);
+    assert_eq!(minutes, [(10, 120), (300, 469)]);
 }
 
 #[test]

@@ -29,8 +29,11 @@ pub(crate) fn unread(replicas: Vec<SampleBuffer>, block: TimeRange) -> Vec<TimeR
             },
         );
     }
-    // The adjacent blocks may have gaps at their ends.
+    // Other blocks may have gaps next to the ends of this one, or of its first replica.
     let times = replicas[0].markers.iter().chain([&block.min, &block.max]);
+    let times = times
+        .chain(replicas[0].times().first())
+        .chain(replicas[0].times().last());
     let times = times.chain(choice.tails.iter().map(|tail| &tail.span.min));
     times.for_each(|at| add_interval(&mut read, TimeRange::new(*at, *at).widened(MARGIN_MS)));
     let is_unread = |at| {
