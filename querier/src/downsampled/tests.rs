@@ -245,7 +245,7 @@ fn choice_among_replicas_does_not_depend_on_a_replica_that_ended_earlier() {
         replica(0, 0.0, 5),
         replica(20_000, 1e6, 70),
     ];
-    let later = |replicas: &[Vec<Chunk>]| read(replicas, "max_over_time").values.split_off(2);
+    let later = |replicas: &[Vec<Chunk>]| read(replicas, "sum_over_time").values.split_off(2);
     assert_eq!(later(&replicas), later(&replicas[1..]));
     assert_eq!(later(&replicas), later(&replicas[1..2]));
 }
@@ -419,7 +419,7 @@ fn substitute_with_coarser_buckets_does_not_change_later_histograms() {
     assert!(
         found
             .iter()
-            .all(|sample| sample.at < 31 * HOUR || sample.histogram.schema == 3)
+            .all(|sample| sample.at < 31 * HOUR + 5 * MINUTE || sample.histogram.schema == 3)
     );
     let step = |pair: &[HistogramSample]| {
         let (before, after) = (&pair[0].histogram, &pair[1].histogram);

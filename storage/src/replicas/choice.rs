@@ -130,7 +130,12 @@ impl Choice {
             after.map_or(Timestamp::MAX, |at| at - 1),
         );
         let inside = Some(within(theirs, gap)).filter(|inside| !inside.is_empty())?;
-        let fastest = |at| (interval(times, at).into_iter().chain(interval(theirs, at))).fold(SPARSE_MS, i64::min);
+        let fastest = |at| {
+            replicas
+                .iter()
+                .filter_map(|replica| interval(replica.times(), at))
+                .fold(SPARSE_MS, i64::min)
+        };
         // A sample of another type would take the result from every window that holds both.
         let is_unlike = |at: Timestamp, own: usize| {
             let chosen = &replicas[self.runs[self.runs.partition_point(|run| run.span.max < at)].replica];

@@ -89,7 +89,9 @@ pub(super) fn step(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
         horizon,
     };
     let is_reset = |before: &Point, after: &Point| after.restarts_after(before) || after.value.is_below(&before.value);
-    if curve.is_sorted_by(|a, b| !is_reset(a, b)) && witness.shares_base() {
+    // Histograms whose counts are in order can still differ in their buckets.
+    let is_comparable = next.value.size() < last.value.size() || !next.value.is_below(&last.value);
+    if is_comparable && curve.is_sorted_by(|a, b| !is_reset(a, b)) && witness.shares_base() {
         return plain(&last, &next);
     }
     let end = if by_last.is_some() { curve.len() - 1 } else { 0 };
@@ -150,7 +152,10 @@ impl Witness<'_> {
             let low =
                 bracket(self.replica, own.at).filter(|low| usable.contains(low) && usable.contains(&(low + 1)))?;
             let earlier = low - usize::from(low > usable.start && own.at - times[low] < slack);
-            let later = low + 1 + usize::from(low + 2 < usable.end && times[low + 1] - own.at < slack);
+            let later = match own.at == times[low] && slack == 0 {
+                true => low,
+                false => low + 1 + usize::from(low + 2 < usable.end && times[low + 1] - own.at < slack),
+            };
             let [least, most] = [later, earlier].map(|index| own.value.size() - self.replica.point(index).value.size());
             (least <= most).then_some((least, most))
         })
@@ -159,9 +164,10 @@ impl Witness<'_> {
     fn shares_base(&self) -> bool {
         let (times, usable, (difference, rise)) = (self.replica.times(), self.usable(), self.estimate());
         let slope = |low: usize| self.replica.point(low + 1).slope_since(&self.replica.point(low));
-        let mut near = usable.start.max(self.low.saturating_sub(1))..(usable.end - 1).min(self.low + 2);
-        let is_steady =
-            near.len() > 1 && near.all(|low| (slope(low) - slope(self.low)).abs() <= STEADY_SHARE * slope(self.low));
+        let near = usable.start.max(self.low.saturating_sub(1))..(usable.end - 1).min(self.low + 2);
+        let foreign = self.foreign.windows(2).map(|pair| pair[1].slope_since(&pair[0]));
+        let is_same = |other: f64| (other - slope(self.low)).abs() <= STEADY_SHARE * slope(self.low);
+        let is_steady = near.len() > 1 && near.map(slope).chain(foreign).all(is_same);
         if is_steady || times[self.low] == self.foreign[0].at {
             return difference.abs() <= rise * STEADY_SHARE / 2.0;
         }

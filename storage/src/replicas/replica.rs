@@ -133,7 +133,7 @@ impl Point {
 
     /// The increase per millisecond since `earlier`.
     pub(super) fn slope_since(&self, earlier: &Self) -> f64 {
-        (self.value.size() - earlier.value.size()) / self.at.abs_diff(earlier.at) as f64
+        (self.value.size() - earlier.value.size()) / self.at.saturating_sub(earlier.at) as f64
     }
 
     pub(super) fn push(self, out: &mut SampleBuffer) {

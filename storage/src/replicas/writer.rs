@@ -189,6 +189,7 @@ impl Writer {
                 self.begin_shift(&own, merged, out)
             }
             Some(Step::Reset(rise)) => {
+                level = rise.size();
                 // The rise is that since the last sample, whenever the counter started.
                 let start = if own.start == 0 {
                     0
