@@ -92,6 +92,12 @@ impl Choice {
             markers: Vec::new(),
             tails: Vec::new(),
         };
+        let (first, markers) = (replicas[0].times(), &replicas[0].markers);
+        let first_gaps = if replicas.len() > 1 {
+            gaps(first, markers, span)
+        } else {
+            Vec::new()
+        };
         for substitute in 1..replicas.len() {
             let own = |run: &Run| {
                 let times = replicas[run.replica].times();
@@ -101,7 +107,18 @@ impl Choice {
                 [run] => Cow::Borrowed(own(run)),
                 runs => runs.iter().flat_map(own).copied().collect(),
             };
-            let gaps = gaps(&times, &replicas[0].markers, span).into_iter();
+            let is_in_first_gap = |index: &usize| {
+                let own = times
+                    .get(*index)
+                    .map_or(first.len(), |after| first.partition_point(|at| at < after));
+                first_gaps.binary_search(&own).is_ok()
+            };
+            let gaps = if substitute == 1 {
+                first_gaps.clone()
+            } else {
+                gaps(&times, markers, span)
+            };
+            let gaps = gaps.into_iter().filter(is_in_first_gap);
             let fills =
                 Vec::from_iter(gaps.filter_map(|index| choice.fill(replicas, substitute, (&times, index), now)));
             choice.overlay(&fills);

@@ -63,8 +63,13 @@ pub(super) fn step(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
     let (earlier, later) = (from.replica.times(), to.replica.times());
     let by_next = bracket(to.replica, last.at).filter(|low| last.at.saturating_sub(later[*low]) <= horizon);
     let by_last = bracket(from.replica, next.at).filter(|low| earlier[low + 1].saturating_sub(next.at) <= horizon);
-    let width = |times: &[Timestamp], low: usize| times[low + 1].abs_diff(times[low]);
-    let by_last = by_last.filter(|own| by_next.is_none_or(|other| width(earlier, *own) < width(later, other)));
+    // A reset in the enclosing interval hides what the counter did before it.
+    let doubt = |replica: &Replica, low: usize| {
+        let (before, after) = (replica.point(low), replica.point(low + 1));
+        (after.is_reset_since(&before), after.at.abs_diff(before.at))
+    };
+    let by_last =
+        by_last.filter(|own| by_next.is_none_or(|other| doubt(from.replica, *own) < doubt(to.replica, other)));
     let points =
         |side: &Side<'_>, indexes: Range<usize>| Vec::from_iter(indexes.map(|index| side.replica.point(index)));
     // The witness's samples from before the switch to after it, and the other replica's that lead away from the switch.
