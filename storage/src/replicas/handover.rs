@@ -172,7 +172,11 @@ impl Witness<'_> {
         let near = usable.start.max(self.low.saturating_sub(1))..(usable.end - 1).min(self.low + 2);
         let foreign = self.foreign.windows(2).map(|pair| pair[1].slope_since(&pair[0]));
         let is_same = |other: f64| (other - slope(self.low)).abs() <= STEADY_SHARE * slope(self.low);
-        let is_steady = near.len() > 1 && near.map(slope).chain(foreign).all(is_same);
+        let is_steady = near.len() > 1
+            && near
+                .map(slope)
+                .chain(foreign.take_while(|slope| *slope >= 0.0))
+                .all(is_same);
         if is_steady || times[self.low] == self.foreign[0].at {
             return difference.abs() <= rise * STEADY_SHARE / 2.0;
         }
