@@ -68,6 +68,9 @@ pub(super) fn step(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
         let (before, after) = (replica.point(low), replica.point(low + 1));
         (after.is_reset_since(&before), after.at.abs_diff(before.at))
     };
+    let is_usable = |(has_reset, width): (bool, u64)| !has_reset || width / 4 <= next.at.abs_diff(last.at);
+    let by_next = by_next.filter(|low| is_usable(doubt(to.replica, *low)));
+    let by_last = by_last.filter(|low| is_usable(doubt(from.replica, *low)));
     let by_last =
         by_last.filter(|own| by_next.is_none_or(|other| doubt(from.replica, *own) < doubt(to.replica, other)));
     let points =
@@ -247,8 +250,22 @@ fn unobserved(from: &Side<'_>, to: &Side<'_>, horizon: i64) -> Step {
         (0, _) | (_, 0) => slopes.reduce(f64::max).is_none_or(is_plausible),
         (one, other) => one == other,
     };
-    match shares_base {
-        true => plain(&last, &next),
-        false => Step::Rise(next.value.scaled(0.0)),
+    if shares_base && !next.value.is_below(&last.value) {
+        return Step::Plain;
     }
+    // The witness of a short switch may only be on its way. Until then, the counter keeps its recent speed.
+    let elapsed = next.at.abs_diff(last.at) as f64;
+    let recent = (from.near(2, horizon).start..from.index).map(|index| {
+        let (before, after) = (from.replica.point(index), from.replica.point(index + 1));
+        let share = elapsed / after.at.abs_diff(before.at) as f64;
+        match share <= 1.5 && !after.is_reset_since(&before) {
+            true => after.value.minus(&before.value).scaled(share),
+            false => next.value.scaled(0.0),
+        }
+    });
+    Step::Rise(
+        recent
+            .min_by(|a, b| a.size().total_cmp(&b.size()))
+            .unwrap_or_else(|| next.value.scaled(0.0)),
+    )
 }
