@@ -187,13 +187,9 @@ impl Choice {
             usable.min = before.saturating_add(interval / 2);
             if is_unlike(before, inside.start) {
                 usable.min = before.saturating_add(MARGIN_MS);
-            } else if length > MARGIN_MS
-                && interval < SPARSE_MS
-                && first <= due
-                && !has_any(theirs, due)
-                && !replicas.iter().any(|replica| has_any(&replica.markers, before))
-            {
-                // Nothing shows yet that the next sample is missing, and not just on its way.
+            } else if length > MARGIN_MS && interval < SPARSE_MS && first <= due && !has_any(theirs, due) {
+                // Unless a scrape has failed, the next sample may be on its way.
+                let has_failed = replicas.iter().any(|replica| has_any(&replica.markers, before));
                 let newest = theirs[theirs.partition_point(|at| *at <= due) - 1];
                 let overdue = |at: Timestamp| at.saturating_add(interval + interval / 10);
                 let (span, intervals) = (TimeRange::new(before, overdue(newest)), [interval; 2]);
@@ -204,6 +200,7 @@ impl Choice {
                 });
                 usable.min = match now {
                     Some(now) if now >= overdue(before) => usable.min.min(newest),
+                    _ if has_failed => usable.min,
                     _ => due.saturating_add(1),
                 };
             } else if inside.len() == 2
