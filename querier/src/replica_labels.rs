@@ -11,7 +11,6 @@ use model::{
     },
 };
 use std::sync::Arc;
-use storage::chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours};
 
 /// The labels by which series are deduplicated, and whether shards of the Prometheus Operator stay apart.
 #[derive(Clone)]
@@ -89,7 +88,7 @@ pub(crate) async fn in_use(source: &dyn Select, request: &SelectRequest, names: 
 /// Returns whether it is certain that no series of `request` has the label `name`.
 async fn is_absent(source: &dyn Select, request: &SelectRequest, name: &str) -> SelectResult<bool> {
     if request.blocks.is_empty() {
-        let range = with_neighbours(request.range, RESOLUTION_1H);
+        let range = request.needed();
         let values = (source.label_values(name.to_owned(), request.matchers.clone(), range, 1)).await?;
         return Ok(values.items.is_empty() && values.warnings.is_empty());
     }

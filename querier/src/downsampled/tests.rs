@@ -722,3 +722,25 @@ fn peak_that_only_the_other_replica_saw_survives_a_rolling_restart_within_one_wi
     };
     assert_eq!(totals(&[replica(190..195, 7_000), replica(210..215, 29_000)])[2], 100.0);
 }
+
+#[test]
+fn complete_pair_with_slow_scrapes_counts_each_scrape_once() {
+    for seconds in [90, 120, 180, 240, 420, 600] {
+        let points = |phase: i64| Points::from_iter((0..200).map(|scrape| ((scrape * seconds + phase) * 1000, 1.0)));
+        let replicas = [7, seconds / 2 + 11].map(|phase| stored(&points(phase), RESOLUTION_5M));
+        assert_eq!(totals(&replicas)[0], 200.0, "{seconds}");
+    }
+}
+
+#[test]
+fn replica_that_returns_with_a_new_chunk_has_one_sample_per_window() {
+    let points = counter([10; 1200]);
+    let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, *value)));
+    let replicas = [[&points[..533], &points[600..]], [&other[..600], &other[600..]]];
+    let found = read(
+        &replicas.map(|blocks| blocks.map(|block| stored(block, HOUR)).concat()),
+        "rate",
+    );
+    let hours = Vec::from_iter(found.timestamps.iter().map(|at| at / HOUR));
+    assert_eq!(hours[1..], Vec::from_iter(0..20));
+}

@@ -389,7 +389,7 @@ impl RemoteSelect {
             return thanos.select(request).await;
         }
         let empty = || Box::new(ReadySet::new(Vec::new(), Vec::new()));
-        let Some((info, scope)) = self.scope(&request.matchers, request.range).await? else {
+        let Some((info, scope)) = self.scope(&request.matchers, request.needed()).await? else {
             return Ok(empty());
         };
         request.matchers = scope.matchers;

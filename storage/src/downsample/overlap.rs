@@ -11,7 +11,7 @@ use super::{
     copies::{Run, are_copies, matched_by_value},
     counter::{self, Spacing},
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
-    substitutes::{LEAST_WEIGHT, substitute_weight, take_spare, usual_count},
+    substitutes::{COUNT_TOLERANCE, take_spare, usual_count, worth},
     uncertain,
 };
 use crate::chunk::{ChunkError, downsampled::is_downsampled, note::Note};
@@ -21,6 +21,9 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use std::ops::Range;
+
+/// Raw samples are preferred to a window if they are at least this share of its samples.
+const RAW_SHARE_MIN: f64 = 0.75;
 
 /// A tie-breaking weight, added once per window and twice per raw sample, so that finer data is preferred.
 const DETAIL_WEIGHT: f64 = 1e-6;
@@ -202,7 +205,7 @@ impl Overlapping {
     ) -> Result<Vec<Cell>, ChunkError> {
         let replicas = self.chunks[group.clone()].iter().map(|chunk| chunk.replica + 1);
         let replicas = replicas.fold(self.raw.len(), usize::max);
-        let mut candidates: Vec<Vec<(Cell, f64)>> = Vec::new();
+        let (mut candidates, mut preferred) = (Vec::new(), Vec::<Vec<Window>>::new());
         for replica in 0..replicas {
             let own = group.clone().filter(|index| self.chunks[*index].replica == replica);
             let raw = self.raw.get(replica).map_or(&[][..], |raw| within(raw, span));
@@ -212,28 +215,25 @@ impl Overlapping {
             if replicas == 1 {
                 return Ok(cells);
             }
-            let has_preferred = |span: TimeRange| {
-                candidates.iter().any(|cells| {
-                    let next = cells.get(cells.partition_point(|(cell, _)| cell.window.span.max < span.min));
-                    next.is_some_and(|(cell, _)| cell.window.span.overlaps(span))
-                })
-            };
-            let weighted = Vec::from_iter(cells.into_iter().map(|cell| {
+            let own = windows_of(&cells);
+            candidates.extend(cells.into_iter().map(|cell| {
                 let weight = match cell.chunk {
-                    None => 1.0 / LEAST_WEIGHT,
-                    Some(_) if has_preferred(cell.window.span) => substitute_weight(cell.window.count),
-                    Some(_) => 1.0,
+                    None => 1.0 / RAW_SHARE_MIN,
+                    Some(_) if preferred.iter().all(Vec::is_empty) => 1.0,
+                    Some(_) => worth(&cell.window, &own, preferred.iter().map(Vec::as_slice)) / cell.window.count,
                 };
                 (cell, weight)
             }));
-            candidates.push(weighted);
+            preferred.push(own);
         }
-        let (mut chosen, others) = schedule(candidates.into_iter().flatten().collect());
+        let (mut chosen, others) = schedule(candidates);
         // A window that lacks samples may lack a peak that another replica has.
         for Cell { window, .. } in others {
             let index = chosen.partition_point(|cell| cell.window.span.max < window.span.min);
             let usual = usual_count(&chosen, index, |cell| cell.window.count).max(window.count);
-            if chosen.get(index).is_some_and(|cell| cell.window.count < usual) {
+            // In small windows, a difference of one sample is usual.
+            let complete = if usual < 10.0 { usual - COUNT_TOLERANCE } else { usual };
+            if chosen.get(index).is_some_and(|cell| cell.window.count < complete) {
                 keep_extremes(&mut chosen, &window);
             }
         }
@@ -445,7 +445,7 @@ fn is_cut_off(window: &Window, raw: &[Window], range: TimeRange) -> bool {
     let expected = window.count * length(inside) / length(window.span);
     inside != window.span
         && !within(raw, window.span).is_empty()
-        && within(raw, inside).len() as f64 + 1.0 >= expected * LEAST_WEIGHT
+        && within(raw, inside).len() as f64 + 1.0 >= expected * RAW_SHARE_MIN
 }
 
 /// Extends the minimum and maximum of the `chosen` windows to include those of a copy that was not chosen.

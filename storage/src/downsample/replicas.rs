@@ -3,8 +3,8 @@
 use super::{
     counter::Spacing,
     overlap::Resolved,
-    part::{Piece, Projection, Window},
-    substitutes::{substitute_weight, usual_count},
+    part::{AggregateChunk, Piece, Projection, Window},
+    substitutes::{COUNT_TOLERANCE, usual_count},
 };
 use crate::{
     chunk::{ChunkError, aggregate::RESOLUTION_5M, decode},
@@ -71,6 +71,20 @@ impl Resolved {
                 (None, _) => {}
             }
         }
+        // A chunk begins with a raw sample, which is one too many right after the window of another replica.
+        let stored = Vec::from_iter(
+            pieces
+                .iter()
+                .filter_map(|piece| Some((piece.span, &self.all.chunks[piece.chunk?]))),
+        );
+        let resumes = |pair: &[(TimeRange, &AggregateChunk)]| {
+            let [(before, earlier), (after, later)] = pair else {
+                return None;
+            };
+            let is_adjacent = after.min.saturating_sub(before.max) < later.resolution / 2;
+            (earlier.replica != later.replica && is_adjacent && after.min < after.max).then_some(after.min)
+        };
+        let surplus = Vec::from_iter(stored.windows(2).filter_map(resumes));
         let alone = |replica: usize| {
             let raw = self.raw_of(replica, range.widened(MARGIN_MS))?;
             let (resolved, [mut samples, mut counts, none]) = (
@@ -84,13 +98,13 @@ impl Resolved {
                 let run = assigned.get(assigned.partition_point(|run| run.span.max < at));
                 let is_short = |index: usize| {
                     let usual = usual_count(&counts.values, index, |count| *count);
-                    counts.values[index] < usual * substitute_weight(usual)
+                    counts.values[index] + COUNT_TOLERANCE < usual
                 };
                 run.is_some_and(|run| run.replica != replica && run.span.min <= at)
                     && (at + 1) % RESOLUTION_5M == 0
                     && counts.timestamps.binary_search(&at).is_ok_and(is_short)
             };
-            Ok::<_, ChunkError>(samples.without(is_missing))
+            Ok::<_, ChunkError>(samples.without(|at| is_missing(at) || surplus.binary_search(&at).is_ok()))
         };
         let replicas = (0..self.all.raw_chunks.len()).map(alone).collect::<Result<_, _>>()?;
         merge_downsampled(replicas, &assigned, range, out);

@@ -1,18 +1,31 @@
 //! Compares the windows of HA replicas by their numbers of samples.
 
-use super::part::{AggregateChunk, Projection};
-use crate::chunk::{ChunkError, windows::window_of};
+use super::part::{AggregateChunk, Projection, Window};
+use crate::{
+    chunk::{ChunkError, windows::window_of},
+    replicas::MARGIN_MS,
+};
 use model::{sample::SampleBuffer, time::TimeRange};
 
-/// Weight factor for a window that overlaps data of a more preferred HA replica. It is below 1 so that scrape jitter
-/// alone does not cause a switch of replica. Replicas without data at that time have no effect, because whether a query
-/// reads them depends on its range.
-pub(super) fn substitute_weight(count: f64) -> f64 {
-    (1.0 - 1.5 / count).max(LEAST_WEIGHT)
-}
+/// Complete replicas differ by at most one sample in any time span. A count that is lower by more than this lacks some.
+pub(super) const COUNT_TOLERANCE: f64 = 1.5;
 
-/// The lowest [`substitute_weight`].
-pub(super) const LEAST_WEIGHT: f64 = 0.75;
+/// Returns the number of samples that a substitute's `window` is worth against those of the `preferred` replicas. `own`
+/// are all of its replica. Each list is ascending.
+pub(super) fn worth<'a>(window: &Window, own: &[Window], preferred: impl Iterator<Item = &'a [Window]>) -> f64 {
+    let near = window.span.widened(MARGIN_MS);
+    let samples = |windows: &[Window]| {
+        let later = windows[windows.partition_point(|window| window.span.max < near.min)..].iter();
+        later
+            .take_while(|window| window.span.min <= near.max)
+            .map(|window| window.count)
+            .sum::<f64>()
+    };
+    // The windows of a slow scraper are too small to show a gap one by one.
+    let best = preferred.map(samples).fold(0.0, f64::max);
+    let fills_gap = best == 0.0 || (window.count <= 2.0 && best + COUNT_TOLERANCE < samples(own));
+    window.count - if fills_gap { 0.5 } else { COUNT_TOLERANCE }
+}
 
 /// Returns the largest count among the windows within two of the one at `index`.
 pub(super) fn usual_count<T>(windows: &[T], index: usize, count: impl Fn(&T) -> f64) -> f64 {

@@ -179,14 +179,15 @@ impl Shared {
             && check(&block.tenant, block.meta().range()).is_some_and(|local| local.peers.contains(writer))
     }
 
-    /// While the bucket fails, removes the `blocks` that only the margin of a read overlaps, so that they cannot fail it.
+    /// Removes the `blocks` that only the margin of a read overlaps, if the read is recent or the bucket fails. An alert
+    /// must not depend on the bucket for them.
     pub(super) fn skip_margin(
         &self,
         state: &State,
         (read, needed): (TimeRange, TimeRange),
         blocks: &mut Vec<Arc<RemoteBlock>>,
     ) {
-        if read != needed && !self.is_current(state) {
+        if read != needed && (is_uncut(needed, self.env.clock.now()) || !self.is_current(state)) {
             blocks.retain(|block| block.meta().range().overlaps(needed) || !block.meta().range().overlaps(read));
         }
     }

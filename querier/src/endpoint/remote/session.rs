@@ -108,7 +108,7 @@ impl RemoteSelect {
         request: &SelectRequest,
         next: Option<Bytes>,
     ) -> Result<Offered, SelectError> {
-        let Some((info, _)) = self.scope(&request.matchers, request.range).await? else {
+        let Some((info, _)) = self.scope(&request.matchers, request.needed()).await? else {
             return Ok((Some(Catalog::default()), None));
         };
         if !info.isolates_tenants {
