@@ -37,9 +37,8 @@ pub(crate) fn unread(replicas: Vec<SampleBuffer>, block: TimeRange) -> Vec<TimeR
     let times = times.chain(choice.tails.iter().map(|tail| &tail.span.min));
     times.for_each(|at| add_interval(&mut read, TimeRange::new(*at, *at).widened(MARGIN_MS)));
     let is_unread = |at| {
-        !read[read.partition_point(|span| span.max < at)..]
-            .first()
-            .is_some_and(|span| span.min <= at)
+        let next = read.get(read.partition_point(|span| span.max < at));
+        next.is_none_or(|span| span.min > at)
     };
     for replica in &mut replicas[1..] {
         *replica = Replica::new(replica.samples.without(is_unread));

@@ -183,8 +183,7 @@ impl Served {
                     prefetch.fetched = scan.fetch(&fetch, request.clone(), &self.scans).await.ok();
                 }
                 let mut response = write_page(page, request)?;
-                let mut shards = OperatorShards::default();
-                shards.are_kept = true;
+                let shards = OperatorShards { are_kept: true };
                 for part in [
                     encode(&hashes),
                     encode(&supplements),
