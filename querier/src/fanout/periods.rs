@@ -3,7 +3,7 @@
 //! A bad choice only costs transfers: each period is a complete read of its own.
 
 use super::assignment::Offer;
-use model::{select::Hints, time::Timestamp};
+use model::{select::SelectRequest, time::Timestamp};
 use std::collections::{BTreeSet, HashSet};
 
 /// Long reads are divided among gateways in periods (epochs) of this length. It is a multiple of the longest block
@@ -14,7 +14,8 @@ const EPOCH_MS: i64 = 56 * 24 * 3_600_000;
 const WINDOW_MAX_MS: i64 = EPOCH_MS / 8;
 
 /// Returns the ascending times at which to divide a query that reads the `assigned` blocks from the bucket.
-pub(super) fn boundaries(offers: &[Offer<'_>], assigned: &HashSet<&str>, hints: &Hints) -> Vec<Timestamp> {
+pub(super) fn boundaries(offers: &[Offer<'_>], assigned: &HashSet<&str>, request: &SelectRequest) -> Vec<Timestamp> {
+    let hints = &request.hints;
     let catalogs = || offers.iter().map(|offer| offer.catalog);
     let lineage = catalogs().flat_map(|catalog| &catalog.lineage);
     // A read of downsampled data is not divided, because the data that it returns depends on its time range.
@@ -54,5 +55,7 @@ pub(super) fn boundaries(offers: &[Offer<'_>], assigned: &HashSet<&str>, hints: 
         times.extend(both.map(|block| block.range.min).min());
         times.extend([end, covered.map_or(end, |covered| covered.min(end))]);
     }
-    times.into_iter().collect()
+    // A period also reads the margin before it.
+    let margin_ms = request.needed().min.saturating_sub(request.range.min);
+    times.into_iter().map(|time| time.saturating_add(margin_ms)).collect()
 }

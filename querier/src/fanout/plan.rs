@@ -146,7 +146,7 @@ fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<Rea
     if (read.allows_push_down || read.is_large_lookup()) && has_scans && !sends_windows {
         if read.aggregated.is_some() {
             let assigned = shares.flat_map(|input| &input.blocks).map(String::as_str).collect();
-            assignment.boundaries = periods::boundaries(&offers, &assigned, &request.hints);
+            assignment.boundaries = periods::boundaries(&offers, &assigned, request);
         }
         return Ok(Some(ReadPlan::PushDown(assignment)));
     }
