@@ -1,7 +1,7 @@
 //! Merges the HA replicas of a series into one series. Queries, downsampled data and the compactor all use this.
 //!
-//! [`choice`] keeps the first replica's samples and fills its gaps from the others. [`writer`] copies the chosen
-//! samples, and continues a counter across each switch of replica by the step that [`handover`] finds. A decision
+//! `choice` keeps the first replica's samples and fills its gaps from the others. `writer` copies the chosen
+//! samples, and continues a counter across each switch of replica by the step that `handover` finds. A decision
 //! reads at most [`MARGIN_MS`] on each side, so the result does not depend on the range of a read.
 
 mod replica;
