@@ -36,7 +36,7 @@ pub(super) struct Choice {
 }
 
 /// The longest time after a sample that is not a gap.
-fn patience(interval: i64) -> i64 {
+fn gap_threshold(interval: i64) -> i64 {
     interval + interval / 2
 }
 
@@ -48,7 +48,7 @@ fn gaps(times: &[Timestamp], markers: &[Timestamp], span: TimeRange) -> Vec<usiz
             .zip(times.iter().skip(1))
             .map(|(from, to)| to.saturating_sub(*from))
     }
-    let limit = |times: &[Timestamp]| patience(spacings(times).fold(DENSE_MS, i64::min)).min(DENSE_MS);
+    let limit = |times: &[Timestamp]| gap_threshold(spacings(times).fold(DENSE_MS, i64::min)).min(DENSE_MS);
     let (inside, lowest_limit) = (within(times, span), limit(times));
     let is_gap = |index: &usize| {
         let Some(&[from, to]) = times.get(index.wrapping_sub(1)..index + 1) else {
@@ -173,10 +173,10 @@ impl Choice {
                 fastest(theirs[inside.start]),
                 gap.max.saturating_sub(before).saturating_add(1),
             );
-            if length <= patience(interval).min(SPARSE_MS) {
+            if length <= gap_threshold(interval).min(SPARSE_MS) {
                 return None;
             }
-            let (first, due) = (theirs[inside.start], before.saturating_add(patience(interval)));
+            let (first, due) = (theirs[inside.start], before.saturating_add(gap_threshold(interval)));
             let has_any = |times: &[Timestamp], from: Timestamp| {
                 !within(
                     times,
@@ -204,7 +204,7 @@ impl Choice {
                     _ => due.saturating_add(1),
                 };
             } else if inside.len() == 2
-                && length <= (interval + patience(interval)).min(MARGIN_MS)
+                && length <= (interval + gap_threshold(interval)).min(MARGIN_MS)
                 && within(theirs, usable).is_empty()
             {
                 // Jitter has moved each sample too close to an end of the gap.
@@ -224,7 +224,7 @@ impl Choice {
         let newest = |times: &[Timestamp], at| times[..times.partition_point(|time| *time <= at)].last().copied();
         let is_alive = |replica: &Replica, at: Timestamp| {
             let last = newest(replica.times(), at).filter(|last| Some(*last) > newest(&replica.markers, at));
-            let limit = || interval(replica.times(), at).map_or(MARGIN_MS / 2, patience);
+            let limit = || interval(replica.times(), at).map_or(MARGIN_MS / 2, gap_threshold);
             last.is_some_and(|last| at.saturating_sub(last) <= limit())
         };
         let mut kept = Vec::new();
