@@ -11,6 +11,9 @@ use std::{ops::Range, sync::Arc};
 /// The number of samples on each side of a time from which the scrape interval there is found.
 pub(super) const NEIGHBOURS: usize = 3;
 
+/// The number of steps between two whole numbers that an estimate may take.
+const PART_STEPS: f64 = (1 << 20) as f64;
+
 #[derive(Clone)]
 pub(super) enum Value {
     Float(f64),
@@ -58,12 +61,21 @@ impl Value {
         self
     }
 
+    /// Returns the value times `factor`. A part of a whole number is rounded to [`PART_STEPS`], so that sums of such
+    /// parts are exact, and a rate does not depend on where the read began even in its last digit.
     pub(super) fn scaled(&self, factor: f64) -> Self {
+        let part = |value: f64| match value.fract() == 0.0 && value.abs() < PART_STEPS * PART_STEPS {
+            true => (value * factor * PART_STEPS).round() / PART_STEPS,
+            false => value * factor,
+        };
         match self {
-            Self::Float(value) => Self::Float(value * factor),
+            Self::Float(value) => Self::Float(part(*value)),
             Self::Histogram(histogram) => {
                 let mut scaled = Histogram::clone(histogram);
-                scaled.multiply(factor);
+                let buckets = scaled.positive_buckets.iter_mut().chain(&mut scaled.negative_buckets);
+                for value in buckets.chain([&mut scaled.count, &mut scaled.zero_count, &mut scaled.sum]) {
+                    *value = part(*value);
+                }
                 scaled.integer = false;
                 if factor == 0.0 {
                     scaled.sum = 0.0;

@@ -88,6 +88,21 @@ proptest! {
         let whole = merged(&replicas, 120, Reading::Values, TimeRange::ALL).without(|at| !range.contains(at));
         prop_assert_eq!(bits(&merged(&replicas, 120, Reading::Values, range)), bits(&whole));
     }
+
+    #[test]
+    fn steps_of_a_counter_do_not_depend_on_the_range(replicas in vec(scraper(), 2..4), from in 0..7 * HOUR) {
+        let range = TimeRange::new(from, from + HOUR);
+        let steps = |read| {
+            let samples = merged(&replicas, 120, Reading::Counter, read);
+            let values = samples.without(|at| !range.contains(at)).values;
+            let rises = values.windows(2).filter(|pair| pair[0] <= pair[1]);
+            Vec::from_iter(rises.map(|pair| pair[1] - pair[0]))
+        };
+        let has_reset = |samples: &SampleBuffer| !samples.without(|at| !range.widened(HOUR).contains(at))
+            .values.iter().filter(|value| !value.is_nan()).is_sorted();
+        prop_assume!(!replicas.iter().any(has_reset));
+        prop_assert_eq!(steps(range), steps(TimeRange::ALL));
+    }
 }
 
 fn scrapes(seconds: impl Iterator<Item = i64>) -> SampleBuffer {
