@@ -131,6 +131,7 @@ pub(crate) fn check_query(engine: &Engine, source: &Memory, text: &str, times: T
         times,
         lookback_ms: None,
         samples_max: Some(20_000),
+        use_start_timestamps: None,
         stats_by_step: false,
     };
     let Ok(prepared) = engine.prepare(&query) else {

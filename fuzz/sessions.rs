@@ -119,6 +119,7 @@ pub(crate) fn evaluate(text: &str, partial: &[u8]) -> Vec<u8> {
         },
         lookback_ms: None,
         samples_max: Some(SAMPLES_MAX),
+        use_start_timestamps: None,
         stats_by_step: false,
     };
     let peer = Peer {

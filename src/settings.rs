@@ -53,10 +53,11 @@ use values::{one_of, origin, positive};
 
 /// The values of [`Settings::enable_feature`]. They include features that Prometheus has enabled permanently but still
 /// accepts, so that its command lines work unchanged.
-const FEATURES: [&str; 16] = [
+const FEATURES: [&str; 19] = [
     "promql-experimental-functions",
     "promql-delayed-name-removal",
-    "promql-extended-range-selectors",
+    "promql-native-histograms-as-classic",
+    "promql-unquoted-utf8-names",
     "promql-binop-fill-modifiers",
     "promql-per-step-stats",
     "type-and-unit-labels",
@@ -64,11 +65,13 @@ const FEATURES: [&str; 16] = [
     "st-storage",
     "created-timestamp-zero-ingestion",
     "search-api",
+    "metadata-default-time-range",
     "otlp-deltatocumulative",
     "otlp-native-delta-ingestion",
     "promql-at-modifier",
     "promql-negative-offset",
     "promql-duration-expr",
+    "promql-extended-range-selectors",
     "native-histograms",
 ];
 

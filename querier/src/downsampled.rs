@@ -82,7 +82,7 @@ pub(crate) fn project(
     };
     let purpose = Purpose {
         // Thanos extrapolates by half a window where a series begins or ends.
-        method: match is_like_thanos && method.follows_time() && !spans_range() {
+        method: match is_like_thanos && (method == Method::Integrated || method.follows_time() && !spans_range()) {
             true => Method::Unsupported,
             false => method,
         },
@@ -149,7 +149,7 @@ impl Purpose {
     /// Returns the time range in which the function needs single samples, if there is one.
     fn needs_samples(&self, raw: &SampleBuffer) -> Option<TimeRange> {
         match self.method {
-            Method::Stored | Method::Extrapolated | Method::Fitted => None,
+            Method::Stored | Method::Extrapolated | Method::Fitted | Method::Integrated => None,
             Method::Weighted | Method::Unsupported => Some(self.range),
             Method::Newest => {
                 let times = (raw.timestamps.iter().copied()).chain(raw.histograms.iter().map(|sample| sample.at));
@@ -290,6 +290,7 @@ impl Samples for Downsampled {
         let follows_values = matches!(selector.projection, Projection::Counter | Projection::Average);
         let is_needed = selector.coarsest < self.resolution
             || selector.method.follows_time()
+            || selector.method == Method::Integrated
             || (!selector.is_like_thanos && (selector.range_ms == 0 || (follows_values && is_mixed())));
         is_needed.then_some(self)
     }
@@ -319,7 +320,7 @@ impl WindowedSamples for Downsampled {
         let (mut samples, mut counts) = (SampleBuffer::default(), SampleBuffer::default());
         self.values.read(range, &mut samples)?;
         let Selector { range_ms, method, .. } = self.selector;
-        if range_ms == 0 || method.follows_time() || method == Method::Weighted {
+        if range_ms == 0 || method.follows_time() || matches!(method, Method::Weighted | Method::Integrated) {
             self.counts.read(range, &mut counts)?;
         }
         let spans = Vec::from_iter(self.source.resolved()?.spans());

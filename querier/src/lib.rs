@@ -10,6 +10,7 @@ pub mod status;
 mod guards;
 mod replica_labels;
 pub mod merge;
+mod classic;
 mod groups;
 mod downsampled;
 pub mod raw_only;

@@ -313,7 +313,7 @@ fn engine_options(settings: &QuerierSettings) -> EngineOptions {
         subquery_step_ms: settings.subquery_step.as_millis() as i64,
         experimental_functions: settings.experimental_functions,
         delayed_name_removal: settings.delayed_name_removal,
-        extended_range_selectors: settings.extended_range_selectors,
+        quoting: settings.quoting,
         fill_modifiers: settings.fill_modifiers,
         use_start_timestamps: settings.use_start_timestamps,
         type_and_unit_labels: settings.type_and_unit_labels,

@@ -1,5 +1,6 @@
 //! The querier's settings, which the node fills from flags and files.
 
+use promql::ast::Quoting;
 use std::time::Duration;
 
 /// The algorithm that deduplicates the series of HA replicas.
@@ -76,8 +77,10 @@ pub struct QuerierSettings {
     pub experimental_functions: bool,
     /// Drop metric names at the end of a query instead of in each function.
     pub delayed_name_removal: bool,
-    /// Accept `anchored` and `smoothed` selectors.
-    pub extended_range_selectors: bool,
+    /// Which names `format_query` quotes.
+    pub quoting: Quoting,
+    /// Whether selectors of classic histograms also read native ones with custom buckets.
+    pub native_as_classic: bool,
     /// Accept `fill`, `fill_left` and `fill_right`.
     pub fill_modifiers: bool,
     /// Use start timestamps to detect counter resets and starts.
@@ -116,7 +119,8 @@ impl Default for QuerierSettings {
             dedup: Dedup::Gaps,
             experimental_functions: false,
             delayed_name_removal: false,
-            extended_range_selectors: false,
+            quoting: Quoting::Portable,
+            native_as_classic: false,
             fill_modifiers: false,
             use_start_timestamps: false,
             type_and_unit_labels: false,

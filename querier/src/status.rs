@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 /// The Prometheus version whose HTTP API and PromQL are implemented. Clients detect features by it: Grafana falls back
 /// to slow calls below 2.24.
-pub const PROMETHEUS_VERSION: &str = "3.14.0";
+pub const PROMETHEUS_VERSION: &str = "3.17.0";
 
 /// The OpenAPI description of a route that another component of the process serves.
 #[derive(Debug, Clone, Copy)]
@@ -52,6 +52,11 @@ pub trait StatusProvider: Send + Sync {
     /// Reports rules and alerts, if this process evaluates any.
     fn rules(&self) -> Option<Arc<dyn model::rules::RuleSource>> {
         None
+    }
+
+    /// Returns the names of the functions in the templates of rules.
+    fn template_functions(&self) -> Vec<&'static str> {
+        Vec::new()
     }
 
     /// Returns whether this process serves the API that changes rules.

@@ -95,6 +95,10 @@ impl StatusProvider for Status {
         self.rules.get()?.upgrade()
     }
 
+    fn template_functions(&self) -> Vec<&'static str> {
+        rules::template_functions()
+    }
+
     fn has_rules_api(&self) -> bool {
         self.has_rules_api && self.ingester.is_some()
     }

@@ -59,7 +59,15 @@ pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &E
 /// `router`, which belongs to a querier or a query frontend and already has access control.
 pub(crate) fn with_thanos_reads(router: Router, settings: &Settings, is_frontend: bool, env: &Env) -> Router {
     let (flags, clock) = (settings.thanos.clone(), env.clock.clone());
-    if !flags.is_thanos && flags.lookup_range.is_zero() {
+    let slides = settings
+        .enable_feature
+        .iter()
+        .any(|name| name == "metadata-default-time-range");
+    let lookup_ms = match flags.lookup_range.as_millis() as i64 {
+        0 if slides => 3_600_000,
+        given => given,
+    };
+    if !flags.is_thanos && lookup_ms == 0 {
         return router;
     }
     let reads = match (is_frontend, flags.enforces_tenancy) {
@@ -75,10 +83,14 @@ pub(crate) fn with_thanos_reads(router: Router, settings: &Settings, is_frontend
                 extensions.insert(DefaultStep(flags.default_step));
             }
         }
-        if !flags.lookup_range.is_zero() {
+        if lookup_ms > 0 {
             let now = clock.now();
-            let start = now.saturating_sub(flags.lookup_range.as_millis() as i64);
-            extensions.insert(DefaultRange(TimeRange::new(start, now)));
+            let range = TimeRange::new(now.saturating_sub(lookup_ms), now);
+            extensions.insert(if slides {
+                DefaultRange::Sliding(range)
+            } else {
+                DefaultRange::Fixed(range)
+            });
         }
         request
     };

@@ -50,7 +50,8 @@ pub struct ThanosSettings {
     #[arg(long = "compat.default-step", env = "NARTHEX_COMPAT_DEFAULT_STEP", value_name = "DURATION", default_value = "1s", value_parser = duration)]
     pub default_step: Duration,
 
-    /// How far back a label or series lookup without a start reaches; 0s covers all data
+    /// How far back a label or series lookup without a start reaches; 0s covers all data, or 1h with the feature
+    /// `metadata-default-time-range`
     #[arg(long = "compat.lookup-range", env = "NARTHEX_COMPAT_LOOKUP_RANGE", value_name = "DURATION", default_value = "0s", value_parser = duration)]
     pub lookup_range: Duration,
 

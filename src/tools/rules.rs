@@ -52,16 +52,11 @@ pub(crate) enum RulesTool {
 
 impl Files {
     fn options(&self) -> EngineOptions {
-        let [
-            experimental_functions,
-            delayed_name_removal,
-            extended_range_selectors,
-            fill_modifiers,
-        ] = FEATURES.map(|feature| self.features.iter().any(|enabled| enabled == feature));
+        let [experimental_functions, delayed_name_removal, _always_on, fill_modifiers] =
+            FEATURES.map(|feature| self.features.iter().any(|enabled| enabled == feature));
         EngineOptions {
             experimental_functions,
             delayed_name_removal,
-            extended_range_selectors,
             fill_modifiers,
             ..EngineOptions::default()
         }

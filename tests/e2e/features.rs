@@ -13,13 +13,20 @@ use std::time::Duration;
 const FLAGGED: &[(&str, &str)] = &[
     ("promql-experimental-functions", "limitk(1, vector(1))"),
     ("promql-experimental-functions", "mad_over_time(x[5m])"),
-    ("promql-extended-range-selectors", "rate(x[5m] anchored)"),
-    ("promql-extended-range-selectors", "x smoothed"),
+    ("promql-experimental-functions", "integral(x[5m])"),
     ("promql-binop-fill-modifiers", "x + fill(0) y"),
 ];
 
 /// Queries that need no feature flag.
-const ALWAYS: &[&str] = &["x @ 7", "x @ end()", "x offset -1m", "rate(x[5m * 2])"];
+const ALWAYS: &[&str] = &[
+    "x @ 7",
+    "x @ end()",
+    "x offset -1m",
+    "rate(x[5m * 2])",
+    "rate(x[5m] anchored)",
+    "x smoothed",
+    "a.b bitand 1",
+];
 
 fn start(features: &[&str]) -> anyhow::Result<(tempfile::TempDir, Server)> {
     let dir = tempfile::tempdir()?;

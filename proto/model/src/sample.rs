@@ -58,7 +58,7 @@ pub struct Exemplar {
 #[inline]
 pub fn is_start_timestamp_reset(before: (Timestamp, Timestamp), after: (Timestamp, Timestamp)) -> bool {
     let start = after.1;
-    if start == 0 || start >= after.0 {
+    if start == 0 || start >= after.0 || start == before.1 {
         return false;
     }
     start > before.0 || (start == before.0 && before.1 != 0 && before.1 < before.0)

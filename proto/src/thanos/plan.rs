@@ -72,7 +72,7 @@ fn precedence(operator: &str) -> Option<u8> {
         "and" | "unless" => Some(2),
         "==" | "!=" | "<" | "<=" | ">" | ">=" => Some(3),
         "+" | "-" => Some(4),
-        "*" | "/" | "%" | "atan2" => Some(PRODUCT),
+        "*" | "/" | "%" | "atan2" | "bitand" | "bitor" | "bitxor" => Some(PRODUCT),
         "^" => Some(POWER),
         _ => None,
     }

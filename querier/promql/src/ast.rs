@@ -146,6 +146,8 @@ pub struct Aggregate {
     pub grouping: Vec<String>,
     /// Whether `grouping` comes from `without` rather than `by`.
     pub without: bool,
+    /// How `grouping` is printed.
+    pub quoting: Quoting,
 }
 
 /// A binary operation.
@@ -191,6 +193,8 @@ pub struct VectorSelector {
     pub shift: Shift,
     /// The `anchored` or `smoothed` modifier, including that of an enclosing range selector.
     pub extension: Option<Extension>,
+    /// How the names are printed.
+    pub quoting: Quoting,
 }
 
 /// The `offset` and `@` modifiers, which shift the evaluation time of a selector or subquery.
@@ -318,37 +322,33 @@ pub struct Unary {
 }
 
 /// Switches for the language features that Prometheus has behind feature flags.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ParserOptions {
     /// Whether to accept experimental functions and aggregations.
     pub experimental_functions: bool,
-    /// Whether to accept arithmetic in durations; on by default.
-    pub duration_expressions: bool,
-    /// Whether to accept the `anchored` and `smoothed` modifiers.
-    pub extended_range_selectors: bool,
     /// Whether to accept the `fill`, `fill_left` and `fill_right` modifiers.
     pub fill_modifiers: bool,
+    /// How the tree prints its names.
+    pub quoting: Quoting,
+}
+
+/// Which names are printed in quotes. The parser accepts both forms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Quoting {
+    /// Those that older parsers accept only in quotes: with dots, or with letters outside ASCII.
+    #[default]
+    Portable,
+    /// Only those that cannot be written without.
+    Minimal,
 }
 
 impl ParserOptions {
     /// All features enabled, as Prometheus's test scripts require.
     pub const ALL: Self = Self {
         experimental_functions: true,
-        duration_expressions: true,
-        extended_range_selectors: true,
         fill_modifiers: true,
+        quoting: Quoting::Portable,
     };
-}
-
-impl Default for ParserOptions {
-    fn default() -> Self {
-        Self {
-            experimental_functions: false,
-            duration_expressions: true,
-            extended_range_selectors: false,
-            fill_modifiers: false,
-        }
-    }
 }
 
 impl Expr {

@@ -137,7 +137,7 @@ impl Engine {
             settings: Settings {
                 lookback_ms,
                 delayed_name_removal: self.options.delayed_name_removal,
-                use_start_timestamps: self.options.use_start_timestamps,
+                use_start_timestamps: query.use_start_timestamps.unwrap_or(self.options.use_start_timestamps),
                 type_and_unit_labels: self.options.type_and_unit_labels,
             },
         })
@@ -255,9 +255,6 @@ impl Runner {
     }
 }
 
-/// Per-step statistics are omitted for queries with more steps than this.
-const STEPS_COUNTED_MAX: usize = 100_000;
-
 impl Loaded {
     fn job(&self, selection: usize) -> Job {
         Job {
@@ -313,11 +310,7 @@ impl Loaded {
             selected: &self.selected,
             cancel,
             budget: budget.clone(),
-            counts: Counts::new(if stats_by_step && plan.grid.count <= STEPS_COUNTED_MAX {
-                plan.grid.count
-            } else {
-                0
-            }),
+            counts: Counts::new(if stats_by_step { plan.grid.count } else { 0 }),
         };
         let mut evaluator = Evaluator {
             shared,

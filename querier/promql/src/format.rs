@@ -64,6 +64,17 @@ pub(crate) fn is_printable(c: char) -> bool {
     !c.is_whitespace() && String::from_iter(['a', c]).escape_debug().count() == 2
 }
 
+/// Formats a quantile or a bucket's bound as a label value in OpenMetrics style, always with a decimal point or an
+/// exponent.
+pub fn float_label(value: f64) -> String {
+    let text = float_g(if value == 0.0 { 0.0 } else { value });
+    if value.is_finite() && !text.contains(['.', 'e']) {
+        format!("{text}.0")
+    } else {
+        text
+    }
+}
+
 /// Formats a float like Go's `%v` and `%g`: the shortest digits that round-trip, with an exponent below 1e-4 and from
 /// 1e6 up.
 pub fn float_g(value: f64) -> String {

@@ -15,6 +15,8 @@ pub(crate) use text::unquote;
 
 use crate::ast::{AggregateOp, BinaryOp, Span};
 use crate::format::{quote, quote_char};
+use regex::Regex;
+use std::sync::LazyLock;
 
 /// A token and its position in the query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,7 +205,7 @@ impl Lexer<'_> {
             _ if c.is_ascii_digit() || (c == '.' && self.peek().is_some_and(|next| next.is_ascii_digit())) => {
                 return self.number_or_duration();
             }
-            _ if is_alpha(c) || c == ':' => return self.word(),
+            _ if starts_name(c) || c == ':' => return self.word(),
             _ => return Err(format!("unexpected character: {}", quote_char(c))),
         };
         self.bracket_or_operator(kind)
@@ -249,8 +251,8 @@ impl Lexer<'_> {
             '}' => Kind::RightBrace,
             '{' => return Err("unexpected left brace '{'".to_owned()),
             '"' | '\'' | '`' => return self.string(c),
-            _ if is_alpha(c) => {
-                self.accept_while(is_alphanumeric);
+            _ if starts_name(c) => {
+                self.accept_while(continues_name);
                 Kind::Identifier
             }
             _ => return Err(format!("unexpected character inside braces: {}", quote_char(c))),
@@ -327,7 +329,7 @@ impl Lexer<'_> {
     }
 
     fn word(&mut self) -> Step {
-        self.accept_while(|c| is_alphanumeric(c) || c == ':');
+        self.accept_while(|c| continues_name(c) || c == ':');
         let word = &self.text[self.start..self.position];
         let kind = word_kind(&word.to_ascii_lowercase()).unwrap_or(match word.contains(':') {
             true => Kind::MetricIdentifier,
@@ -410,6 +412,9 @@ fn word_kind(word: &str) -> Option<Kind> {
         "or" => return Some(Kind::Op(BinaryOp::Or)),
         "unless" => return Some(Kind::Op(BinaryOp::Unless)),
         "atan2" => return Some(Kind::Op(BinaryOp::Atan2)),
+        "bitand" => return Some(Kind::Op(BinaryOp::BitAnd)),
+        "bitor" => return Some(Kind::Op(BinaryOp::BitOr)),
+        "bitxor" => return Some(Kind::Op(BinaryOp::BitXor)),
         "nan" | "inf" => return Some(Kind::Number),
         "anchored" => Keyword::Anchored,
         "bool" => Keyword::Bool,
@@ -438,7 +443,19 @@ fn word_kind(word: &str) -> Option<Kind> {
     Some(Kind::Keyword(keyword))
 }
 
-pub(crate) fn is_alpha(c: char) -> bool {
+/// Returns whether an unquoted name may start with `c`: an underscore or a letter of any script.
+pub(crate) fn starts_name(c: char) -> bool {
+    // `char::is_alphabetic` also accepts some marks and numerals.
+    static LETTER: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\p{L}").expect("it is valid"));
+    is_alpha(c) || !c.is_ascii() && LETTER.is_match(c.encode_utf8(&mut [0; 4]))
+}
+
+/// Returns whether an unquoted name may contain `c` after its first character.
+pub(crate) fn continues_name(c: char) -> bool {
+    starts_name(c) || c.is_ascii_digit() || c == '.'
+}
+
+fn is_alpha(c: char) -> bool {
     c.is_ascii_alphabetic() || c == '_'
 }
 

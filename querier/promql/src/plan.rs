@@ -161,9 +161,8 @@ pub(crate) struct Info {
     pub(crate) base: Node,
     /// Index of the info series in [`Plan::selections`].
     pub(crate) selection: usize,
-    /// The `offset` and `@` modifiers that map the evaluation time to the time at which info series are looked up,
-    /// outermost first.
-    pub(crate) shifts: Vec<Shift>,
+    /// The `offset` and `@` modifiers that map the evaluation time to the time at which info series are looked up.
+    pub(crate) shift: Shift,
     /// Matchers on the names of the info metrics. An input series of `info()` that matches them is itself an info
     /// series.
     pub(crate) names: Vec<Matcher>,

@@ -11,11 +11,12 @@ pub use json::json;
 pub use pretty::pretty;
 
 use crate::ast::{
-    Aggregate, At, Binary, Call, Cardinality, DurationExpr, DurationKind, Expr, Extension, Function, MatrixSelector,
-    Number, Shift, Subquery, Unary, VectorSelector, whole_milliseconds,
+    Aggregate, At, Binary, BinaryOp, Call, Cardinality, DurationExpr, DurationKind, Expr, Extension, Function,
+    MatrixSelector, Number, Quoting, Shift, Subquery, Unary, VectorSelector, whole_milliseconds,
 };
 use crate::format::{duration, float_f, float_g, quote};
-use model::label::{METRIC_NAME, is_legacy_name};
+use crate::lex::{continues_name, starts_name};
+use model::label::{METRIC_NAME, is_legacy_metric_name, is_legacy_name};
 use model::matcher::{MatchOp, Matcher};
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter, Write};
@@ -53,19 +54,27 @@ impl Display for Aggregate {
 fn aggregate_head(node: &Aggregate, out: &mut impl Write) -> fmt::Result {
     out.write_str(node.op.as_str())?;
     if node.without {
-        write!(out, " without ({}) ", Names(&node.grouping))?;
+        write!(out, " without ({}) ", Names(&node.grouping, node.quoting))?;
     } else if !node.grouping.is_empty() {
-        write!(out, " by ({}) ", Names(&node.grouping))?;
+        write!(out, " by ({}) ", Names(&node.grouping, node.quoting))?;
     }
     Ok(())
 }
 
 impl Display for Binary {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.left, self.op)?;
+        match has_signed_base(self) {
+            true => write!(f, "({}) {}", self.left, self.op)?,
+            false => write!(f, "{} {}", self.left, self.op)?,
+        }
         binary_modifiers(self, f)?;
         write!(f, " {}", self.right)
     }
+}
+
+/// Returns whether `node` is a power whose base is printed with a sign, which would then apply to the whole power.
+fn has_signed_base(node: &Binary) -> bool {
+    node.op == BinaryOp::Pow && matches!(&node.left, Expr::Number(base) if base.value == f64::INFINITY)
 }
 
 /// Writes the modifiers after a binary operator, each preceded by a space.
@@ -81,10 +90,10 @@ fn binary_modifiers(node: &Binary, out: &mut impl Write) -> fmt::Result {
     };
     if !matching.labels.is_empty() || matching.on || group.is_some() {
         let word = if matching.on { "on" } else { "ignoring" };
-        write!(out, " {word} ({})", Names(&matching.labels))?;
+        write!(out, " {word} ({})", Names(&matching.labels, matching.quoting))?;
     }
     if let Some(group) = group {
-        write!(out, " {group} ({})", Names(&matching.include))?;
+        write!(out, " {group} ({})", Names(&matching.include, matching.quoting))?;
     }
     match (matching.fill_left, matching.fill_right) {
         (Some(left), Some(right)) if left.to_bits() == right.to_bits() => write!(out, " fill ({})", float_g(left)),
@@ -163,7 +172,8 @@ impl Display for VectorSelector {
 
 /// Writes the metric name and the matchers. The alternate form (`{:#}`) leaves the matchers unsorted.
 fn series(selector: &VectorSelector, f: &mut Formatter<'_>) -> fmt::Result {
-    let name = selector.name.as_deref().unwrap_or("");
+    let is_bare = |name: &&str| selector.quoting == Quoting::Minimal || is_legacy_metric_name(name);
+    let name = selector.name.as_deref().filter(is_bare).unwrap_or("");
     let repeats_name = |matcher: &&Matcher| {
         !name.is_empty() && &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal && &*matcher.value == name
     };
@@ -171,7 +181,7 @@ fn series(selector: &VectorSelector, f: &mut Formatter<'_>) -> fmt::Result {
         .matchers
         .iter()
         .filter(|matcher| !repeats_name(matcher))
-        .map(print_matcher)
+        .map(|matcher| print_matcher(matcher, selector.quoting))
         .collect();
     if !f.alternate() {
         matchers.sort();
@@ -183,10 +193,10 @@ fn series(selector: &VectorSelector, f: &mut Formatter<'_>) -> fmt::Result {
     write!(f, "{{{}}}", matchers.join(","))
 }
 
-fn print_matcher(matcher: &Matcher) -> String {
+fn print_matcher(matcher: &Matcher, quoting: Quoting) -> String {
     format!(
         "{}{}{}",
-        Name(&matcher.name),
+        Name(&matcher.name, quoting),
         matcher.op.as_str(),
         quote(&matcher.value)
     )
@@ -319,11 +329,15 @@ fn write_pair(name: &str, left: &DurationExpr, right: &DurationExpr, f: &mut For
 }
 
 /// Displays a label name, quoted if necessary.
-struct Name<'a>(&'a str);
+struct Name<'a>(&'a str, Quoting);
 
 impl Display for Name<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        if is_legacy_name(self.0) {
+        let is_bare = match self.1 {
+            Quoting::Portable => is_legacy_name(self.0),
+            Quoting::Minimal => self.0.starts_with(starts_name) && self.0.chars().all(continues_name),
+        };
+        if is_bare {
             f.write_str(self.0)
         } else {
             f.write_str(&quote(self.0))
@@ -331,13 +345,13 @@ impl Display for Name<'_> {
     }
 }
 
-struct Names<'a>(&'a [String]);
+struct Names<'a>(&'a [String], Quoting);
 
 impl Display for Names<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         for (index, name) in self.0.iter().enumerate() {
             let comma = if index > 0 { ", " } else { "" };
-            write!(f, "{comma}{}", Name(name))?;
+            write!(f, "{comma}{}", Name(name, self.1))?;
         }
         Ok(())
     }

@@ -1,6 +1,9 @@
 //! The types used by [`crate::engine`]: options, queries, results, errors, memory pools and cancellation.
 
-use crate::{ast::ParserOptions, value::Value};
+use crate::{
+    ast::{ParserOptions, Quoting},
+    value::Value,
+};
 use model::{
     cpu::yield_if_due,
     error::{ErrorKind, Fault, Warning},
@@ -37,12 +40,10 @@ pub struct EngineOptions {
     pub type_and_unit_labels: bool,
     /// Accept experimental functions and aggregations.
     pub experimental_functions: bool,
-    /// Accept arithmetic where a duration is expected.
-    pub duration_expressions: bool,
-    /// Accept `anchored` and `smoothed` selectors.
-    pub extended_range_selectors: bool,
     /// Accept `fill`, `fill_left` and `fill_right`.
     pub fill_modifiers: bool,
+    /// How parsed expressions print their names.
+    pub quoting: Quoting,
 }
 
 impl Default for EngineOptions {
@@ -56,9 +57,8 @@ impl Default for EngineOptions {
             use_start_timestamps: false,
             type_and_unit_labels: false,
             experimental_functions: false,
-            duration_expressions: true,
-            extended_range_selectors: false,
             fill_modifiers: false,
+            quoting: Quoting::Portable,
         }
     }
 }
@@ -71,7 +71,6 @@ impl EngineOptions {
             delayed_name_removal: true,
             use_start_timestamps: true,
             experimental_functions: true,
-            extended_range_selectors: true,
             fill_modifiers: true,
             ..Self::default()
         }
@@ -81,9 +80,8 @@ impl EngineOptions {
     pub fn parser_options(&self) -> ParserOptions {
         ParserOptions {
             experimental_functions: self.experimental_functions,
-            duration_expressions: self.duration_expressions,
-            extended_range_selectors: self.extended_range_selectors,
             fill_modifiers: self.fill_modifiers,
+            quoting: self.quoting,
         }
     }
 }
@@ -113,6 +111,8 @@ pub struct Query {
     pub times: Times,
     /// Overrides the engine's lookback.
     pub lookback_ms: Option<i64>,
+    /// Overrides [`EngineOptions::use_start_timestamps`].
+    pub use_start_timestamps: Option<bool>,
     /// A sample limit for this query. The lower of this and the engine's limit applies.
     pub samples_max: Option<usize>,
     /// Whether to collect per-step statistics, which slows evaluation.

@@ -13,7 +13,7 @@ mod histogram;
 
 use crate::ast::Span;
 use crate::format::quote;
-use crate::lex::{is_alphanumeric, parse_duration, parse_number, scan_number_or_duration};
+use crate::lex::{continues_name, parse_duration, parse_number, scan_number_or_duration};
 use crate::parse::{ParseError, parse_metric};
 use model::label::Labels;
 use model::sample::STALE_NAN;
@@ -89,7 +89,7 @@ fn leading_metric(text: &str) -> Result<(Labels, usize), ParseError> {
 /// Returns the length in bytes of the metric name and labels at the start of `text`.
 fn metric_length(text: &str) -> usize {
     let name = text
-        .find(|c: char| !is_alphanumeric(c) && c != ':')
+        .find(|c: char| !continues_name(c) && c != ':')
         .unwrap_or(text.len());
     if !text[name..].starts_with('{') {
         return name;

@@ -36,6 +36,7 @@ fn rate() {
         },
         lookback_ms: None,
         samples_max: None,
+        use_start_timestamps: None,
         stats_by_step: false,
     };
     let engine = Engine::new(EngineOptions::everything());

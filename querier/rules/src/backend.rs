@@ -179,6 +179,7 @@ pub(crate) fn instant(expr: &str, at: Timestamp) -> Query {
         times: Times::Instant(at),
         lookback_ms: None,
         samples_max: None,
+        use_start_timestamps: None,
         stats_by_step: false,
     }
 }

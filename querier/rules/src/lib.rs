@@ -29,3 +29,4 @@ pub mod unit_test;
 mod testing;
 
 pub use status::override_labels;
+pub use template::template_functions;

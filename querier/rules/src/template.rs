@@ -19,6 +19,11 @@ mod parse;
 mod evaluate;
 mod worker;
 mod expansion;
+/// Returns the names of the functions that templates may call.
+pub fn template_functions() -> Vec<&'static str> {
+    Vec::from_iter(functions::FUNCTIONS.iter().map(|function| function.name))
+}
+
 #[cfg(test)]
 pub(crate) mod tests;
 

@@ -24,6 +24,8 @@ pub(super) enum Method {
     Fitted,
     /// The function depends on the distribution of the values, which averages only approximate.
     Weighted,
+    /// The function adds up the area under the samples; see [`stepped`].
+    Integrated,
     /// The function needs the newest individual samples.
     Newest,
     /// The function needs individual samples throughout its range.
@@ -36,6 +38,7 @@ impl Method {
             "rate" | "increase" | "delta" => Self::Extrapolated,
             "deriv" | "predict_linear" => Self::Fitted,
             "quantile_over_time" | "mad_over_time" | "stddev_over_time" | "stdvar_over_time" => Self::Weighted,
+            "integral" => Self::Integrated,
             "last_over_time" | "ts_of_last_over_time" | "idelta" | "irate" => Self::Newest,
             "changes"
             | "resets"
@@ -193,5 +196,19 @@ pub(super) fn weighted(points: &[Point], window: TimeRange) -> Values {
         values.extend(times.map(|at| (at, point.value.clone())));
         free = point.at.saturating_add(1);
     }
+    values
+}
+
+/// Returns samples that keep the average of each of `points` for as much of its time as lies in `window`.
+pub(super) fn stepped(points: &[Point], window: TimeRange) -> Values {
+    let ends = |point: &Point| match point.resolution {
+        0 => TimeRange::new(point.at, point.at).intersect(window),
+        _ => point.sampled.intersect(window),
+    };
+    let inside = points.iter().filter(|point| !ends(point).is_empty());
+    let mut values = Values::from_iter(
+        inside.flat_map(|point| [ends(point).min, ends(point).max].map(|at| (at, point.value.clone()))),
+    );
+    values.dedup_by_key(|(at, _)| *at);
     values
 }

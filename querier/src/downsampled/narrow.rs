@@ -5,7 +5,7 @@
 //! The samples of a window are assumed to be spread evenly over it. Raw parts of the series are returned as they are.
 
 use super::{
-    estimate::{Method, Values, extrapolated, sample_count, weighted, weighted_bytes},
+    estimate::{Method, Values, extrapolated, sample_count, stepped, weighted, weighted_bytes},
     point::{Point, Value, share},
 };
 use model::{
@@ -336,6 +336,11 @@ impl WindowReader for NarrowReader {
     fn read(&self, window: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) -> Timestamp {
         if usage == WindowUse::Newest {
             return self.newest(window, buffer);
+        }
+        if self.selector.method == Method::Integrated {
+            let values = stepped(self.overlapping(window), window);
+            values.into_iter().for_each(|(at, value)| value.push(at, buffer));
+            return window.max;
         }
         let around = self.around(window);
         let is_narrow = |point: &Point| point.resolution > self.selector.coarsest;

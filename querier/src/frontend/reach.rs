@@ -1,7 +1,7 @@
 //! Decides whether a range query may be evaluated in parts, and which samples each part can read.
 
-use model::{label::METRIC_NAME, matcher::MatchOp, time::TimeRange};
-use promql::ast::{AggregateOp, At, BinaryOp, DurationExpr, DurationTimes, Expr, Function, Shift, VectorSelector};
+use model::time::TimeRange;
+use promql::ast::{AggregateOp, At, DurationExpr, DurationTimes, Expr, Function, Shift, VectorSelector};
 
 /// The samples that an evaluation may read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -61,7 +61,6 @@ fn moved(range: TimeRange, min_by: i64, max_by: i64) -> TimeRange {
 impl Walk {
     fn visit(&mut self, expr: &Expr, mut when: When) -> Option<()> {
         match expr {
-            Expr::Subquery(_) | Expr::Unary(_) if expr.children().any(may_mix_names) => return None,
             Expr::Vector(selector) => self.select(selector, 0, when)?,
             Expr::Matrix(matrix) => self.select(&matrix.selector, self.duration(&matrix.range)?, when)?,
             Expr::Subquery(subquery) => {
@@ -95,10 +94,6 @@ impl Walk {
     }
 
     fn select(&mut self, selector: &VectorSelector, range_ms: i64, when: When) -> Option<()> {
-        // Require one metric name: series of different metrics can collide once a function drops the name, even across
-        // parts.
-        let mut matchers = selector.matchers.iter();
-        matchers.find(|matcher| &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal)?;
         let when = self.shifted(&selector.shift, when)?;
         let before = range_ms.checked_add(self.lookback_ms)?.checked_neg()?;
         let after = selector.extension.map_or(0, |_| self.lookback_ms);
@@ -136,22 +131,6 @@ impl Walk {
     }
 }
 
-/// Returns whether the result can have series that differ only in name, type or unit. A range function or unary minus
-/// drops those labels and then fails on the duplicates, which a split query would miss if they lie in different parts.
-fn may_mix_names(expr: &Expr) -> bool {
-    let is_metadata = |name: &str| [METRIC_NAME, "__type__", "__unit__"].contains(&name);
-    let mixes = match expr {
-        Expr::Binary(binary) => {
-            let mut included = binary.matching.iter().flat_map(|matching| &matching.include);
-            binary.op == BinaryOp::Or || included.any(|name| is_metadata(name))
-        }
-        // A string argument may be the name of the label that `label_replace`, `label_join` or `count_values` writes.
-        Expr::String(text) => is_metadata(&text.value),
-        _ => false,
-    };
-    mixes || expr.children().any(may_mix_names)
-}
-
 fn mentions_range(duration: &DurationExpr) -> bool {
     use promql::ast::DurationKind::{Binary, MaxOf, MinOf, Number, Range, Sign, Step};
     match &duration.kind {
@@ -180,6 +159,7 @@ mod tests {
         assert_eq!(seconds("a"), Some((9_700, 11_000)));
         assert_eq!(seconds("rate(a[100s] offset -50s)"), Some((9_650, 11_050)));
         assert_eq!(seconds("a + b offset 1000s"), Some((8_700, 11_000)));
+        assert_eq!(seconds("-(a or {job='b'})"), Some((9_700, 11_000)));
         assert_eq!(seconds("a smoothed"), Some((9_700, 11_300)));
         assert_eq!(seconds("rate(a[step() * 2])"), Some((9_680, 11_000)));
         assert_eq!(seconds("a @ 500"), Some((200, 500)));
@@ -195,12 +175,7 @@ mod tests {
             "time() - start()",
             "limitk(1, a)",
             "topk(scalar(b), a)",
-            "rate({job='a'}[1m])",
             "info(a)",
-            "rate((a or b)[10m:1m])",
-            "-(a or b)",
-            "rate(label_replace(a, '__name__', '$1', 'b', '(.*)')[10m:1m])",
-            "rate((a * on() group_left(__name__) b)[10m:1m])",
         ] {
             assert_eq!(seconds(unsplittable), None, "{unsplittable}");
         }

@@ -155,7 +155,10 @@ impl Call {
 
     /// Whether it lists or counts label names, label values or series.
     pub(super) fn is_label_lookup(&self) -> bool {
-        self.path.starts_with("/api/v1/label") || ["/api/v1/series", "/api/v1/status/cardinality"].contains(&self.path)
+        ["/api/v1/label", "/api/v1/search/"]
+            .iter()
+            .any(|prefix| self.path.starts_with(prefix))
+            || ["/api/v1/series", "/api/v1/status/cardinality"].contains(&self.path)
     }
 
     /// Returns whether the call declares `parameter`.

@@ -7,6 +7,7 @@ use super::{
     params::ApiRequest,
 };
 use crate::{
+    classic::AsClassic,
     cluster::{Members, Outcome, sites::SiteCheck, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
     downsampled::needs_raw,
@@ -21,7 +22,7 @@ use crate::{
 use model::{
     error::{ErrorKind, Fault, Warning, WarningKind},
     matcher::{Matcher, compiles_quickly},
-    select::{Account, Resolution},
+    select::{Account, Resolution, Select},
     time::{TimeRange, Timestamp},
 };
 use promql::{
@@ -89,7 +90,10 @@ impl<'a> Evaluation<'a> {
             Times::Range { step_ms, .. } => step_ms,
             Times::Instant(_) => 0,
         };
-        let needs_starts = settings.use_start_timestamps && Downsampling::may_need_starts(api_request.first("query"));
+        let uses_starts = api_request
+            .uses_start_timestamps()?
+            .unwrap_or(settings.use_start_timestamps);
+        let needs_starts = uses_starts && Downsampling::may_need_starts(api_request.first("query"));
         let mut resolution = api_request.resolution(step_ms, querier.auto_downsampling)?;
         // Downsampled data has neither start timestamps nor the spread of the samples, whatever the step.
         let is_chosen_by_step = resolution.preferred_ms() >= RESOLUTION_5M && !api_request.names_resolution();
@@ -104,6 +108,7 @@ impl<'a> Evaluation<'a> {
                 times,
                 lookback_ms,
                 samples_max: None,
+                use_start_timestamps: Some(uses_starts),
                 stats_by_step: by_step && settings.stats_by_step,
             },
             resolution,
@@ -151,6 +156,19 @@ impl<'a> Evaluation<'a> {
         (self.read.0.load(Ordering::Relaxed), self.read.1.load(Ordering::Relaxed))
     }
 
+    /// Shows the native histograms of `inner` also as classic ones, if that is enabled.
+    fn with_classic(&self, inner: Arc<dyn Select>) -> Arc<dyn Select> {
+        if !self.querier.settings.native_as_classic {
+            return inner;
+        }
+        let observer = self.observer.clone();
+        Arc::new(AsClassic {
+            inner,
+            spawn: self.querier.env.spawn.clone(),
+            on_use: Box::new(move |matchers| observer.iter().for_each(|observer| observer.series([matchers]))),
+        })
+    }
+
     pub(super) async fn run(&self, times: Times) -> Result<Evaluated, EvaluateError> {
         let (querier, tenant) = (self.querier, &self.api_request.tenant);
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms, self.needs_starts);
@@ -162,7 +180,8 @@ impl<'a> Evaluation<'a> {
         let source = || {
             let source = self.api_request.visible(querier.sources(&self.stores), self.resolution);
             let source = limits.source(source, |source| {
-                self.read_options.of_downsampled(source, downsampling.clone())
+                self.read_options
+                    .of_downsampled(self.with_classic(source), downsampling.clone())
             });
             sites.iter().fold(source, |source, sites| sites.watch(source))
         };
@@ -280,7 +299,12 @@ impl<'a> Evaluation<'a> {
             self.resolution,
             self.lookback_ms,
             self.api_request.tenants.stored_labels(),
-            (limits.values.series_max, limits.values.bytes_max)
+            (
+                limits.values.series_max,
+                limits.values.bytes_max,
+                self.needs_starts,
+                settings.native_as_classic
+            )
         );
         semantics.extend(self.api_request.tenants.selector().map(ToString::to_string));
         if self.has_site_labels {

@@ -2,7 +2,7 @@
 //!
 //! [`routes`] returns the router that the node mounts. Each call reads its parameters (`params`), calls the [`Querier`]
 //! and writes its response (`answer`). The table of calls (`catalogue`) also generates the OpenAPI document
-//! (`openapi`). Responses match those of Prometheus 3.14 byte for byte, except where a comment says otherwise.
+//! (`openapi`). Responses match those of Prometheus byte for byte, except where a comment says otherwise.
 
 mod catalogue;
 mod absent;
@@ -12,6 +12,7 @@ mod layers;
 mod params;
 mod exposition;
 mod status;
+mod features;
 mod cardinality;
 mod lookup;
 mod result;
@@ -109,7 +110,7 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/status/tsdb/blocks", status::blocks);
     calls.add("/api/v1/status/self_metrics", status::self_metrics);
     calls.add("/api/v1/status/walreplay", status::walreplay);
-    calls.add("/api/v1/features", status::features);
+    calls.add("/api/v1/features", features::features);
     calls.add("/api/v1/notifications", absent::notifications);
     calls.add("/api/v1/notifications/live", absent::notifications_live);
     calls.add("/api/v1/openapi.yaml", openapi::document);

@@ -3,7 +3,7 @@
 use super::{
     answer::{ApiError, ApiResult},
     catalogue::Call,
-    time::{TIME_MAX, TIME_MIN, parse_duration, parse_nanoseconds, parse_time},
+    time::{TIME_MAX, TIME_MIN, format_rfc3339, parse_duration, parse_nanoseconds, parse_time},
 };
 use crate::{
     dedup::ReadOptions,
@@ -20,7 +20,7 @@ use axum::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use model::{
-    error::{ErrorKind, Warning},
+    error::{ErrorKind, Warning, WarningKind},
     matcher::{Matcher, compiles_quickly},
     quota,
     select::{Listed, Resolution, Select, SelectTenants},
@@ -42,6 +42,8 @@ const PARAMETERS_MAX: usize = 10_000;
 const BODY_COPIES: usize = 4;
 
 const STORE_MATCH: &str = "storeMatch[]";
+
+pub(super) const START_TIMESTAMPS_HEADER: &str = "x-prometheus-use-start-timestamps";
 
 /// Prometheus's error text for invalid UTF-8.
 const INVALID_UTF8: &str = "invalid UTF-8 rune";
@@ -65,7 +67,7 @@ pub(crate) struct ApiRequest {
     /// The step to use if a range query has none. If `None`, the `step` parameter is required.
     default_step: Option<DefaultStep>,
     /// The time range to use if a label or series lookup has no `start` or `end`.
-    default_range: Option<TimeRange>,
+    default_range: Option<DefaultRange>,
     /// This route's entry in the table of API calls, which declares its parameters.
     call: Option<&'static Call>,
     /// How a query over gRPC sees the sources.
@@ -83,7 +85,12 @@ pub struct DefaultStep(pub Duration);
 
 /// A request extension with the default start and end for a label or series lookup that omits them.
 #[derive(Debug, Clone, Copy)]
-pub struct DefaultRange(pub TimeRange);
+pub enum DefaultRange {
+    /// As in Thanos, each missing bound is that of this range.
+    Fixed(TimeRange),
+    /// As in Prometheus, the range moves to end at the given `end`, and the response has a warning.
+    Sliding(TimeRange),
+}
 
 impl<S: Send + Sync> FromRequest<S> for ApiRequest {
     type Rejection = ApiError;
@@ -181,7 +188,7 @@ impl ApiRequest {
             default_step: parts.extensions.get().copied(),
             default_range: (parts.extensions.get::<DefaultRange>())
                 .filter(|_| call.is_some_and(Call::is_label_lookup))
-                .map(|range| range.0),
+                .copied(),
             call,
             headers: parts.headers,
             view: None,
@@ -341,7 +348,12 @@ impl ApiRequest {
     /// Parses `start` and `end`. A missing bound comes from the default range, or else is unbounded. A range that is
     /// longer than the tenant may read is an error if it has a `start`, and is otherwise narrowed, with a warning.
     pub(crate) fn range(&self) -> ApiResult<(TimeRange, Option<Warning>)> {
-        let default = self.default_range.unwrap_or(TimeRange::new(TIME_MIN, TIME_MAX));
+        self.range_or(TimeRange::new(TIME_MIN, TIME_MAX))
+    }
+
+    /// Like [`Self::range`], with the range to use if the server has no default.
+    pub(super) fn range_or(&self, default: TimeRange) -> ApiResult<(TimeRange, Option<Warning>)> {
+        let default = self.default_range().unwrap_or(default);
         let range = TimeRange::new(self.time_or("start", default.min)?, self.time_or("end", default.max)?);
         let has_end = range.max != TIME_MAX;
         if self.first("start").is_empty()
@@ -350,13 +362,27 @@ impl ApiRequest {
             return Ok((range, Some(warning)));
         }
         self.limits.check_range(range, has_end)?;
-        Ok((range, None))
+        let is_defaulted = matches!(self.default_range, Some(DefaultRange::Sliding(_)))
+            && ["start", "end"].iter().any(|name| self.first(name).is_empty());
+        let [start, end] = [range.min, range.max].map(format_rfc3339);
+        let text = format!("start or end not given, applied a default: start={start}, end={end}");
+        Ok((range, is_defaulted.then(|| WarningKind::Remark.because(text))))
+    }
+
+    fn default_range(&self) -> Option<TimeRange> {
+        Some(match self.default_range? {
+            DefaultRange::Fixed(range) => range,
+            DefaultRange::Sliding(range) => {
+                let end = self.time("end").unwrap_or(range.max);
+                TimeRange::new(end.saturating_sub(range.max - range.min), end)
+            }
+        })
     }
 
     /// Returns `start=…` and `end=…` from `narrowed` or the [`DefaultRange`], for each bound that the request omits.
     pub(crate) fn defaulted_bounds(&self, narrowed: Option<TimeRange>) -> Vec<String> {
         let bounds = narrowed
-            .or(self.default_range)
+            .or(self.default_range())
             .into_iter()
             .flat_map(|range| [("start", range.min), ("end", range.max)]);
         let missing = bounds.filter(|(name, _)| self.first(name).is_empty());
@@ -377,15 +403,26 @@ impl ApiRequest {
         parse_nanoseconds(self.first("step")).map_err(|error| ApiError::parameter("step", error))
     }
 
-    /// Returns `timeout`, if given; a negative one counts as zero.
+    /// Returns `timeout`, if given.
     pub(crate) fn timeout(&self) -> ApiResult<Option<Duration>> {
+        let invalid = |error| ApiError::parameter("timeout", error);
         match self.first("timeout") {
             "" => Ok(None),
-            text => {
-                let millis = parse_duration(text).map_err(|error| ApiError::parameter("timeout", error))?;
-                Ok(Some(Duration::from_millis(millis.max(0) as u64)))
-            }
+            text => match parse_nanoseconds(text).map_err(invalid)? {
+                ..=0 => Err(invalid(format!("timeout must be positive, got {text}"))),
+                nanoseconds => Ok(Some(Duration::from_nanos(nanoseconds as u64))),
+            },
         }
+    }
+
+    /// Returns whether the query is to use start timestamps, if the request says.
+    pub(super) fn uses_start_timestamps(&self) -> ApiResult<Option<bool>> {
+        let text = self.headers.get(START_TIMESTAMPS_HEADER).map(|value| value.as_bytes());
+        parse_flag(&String::from_utf8_lossy(text.unwrap_or_default())).map_err(|error| {
+            ApiError::bad_data(format!(
+                "error parsing X-Prometheus-Use-Start-Timestamps header: {error}"
+            ))
+        })
     }
 
     /// Returns `lookback_delta` in milliseconds, if given.
@@ -551,15 +588,18 @@ impl ApiRequest {
 
     /// Parses a boolean parameter, or returns `default` if it is absent.
     pub(crate) fn flag(&self, name: &str, default: bool) -> ApiResult<bool> {
-        match self.first(name) {
-            "" => Ok(default),
-            "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-            "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-            other => Err(ApiError::parameter(
-                name,
-                format!("cannot parse {} to a bool", quote(other)),
-            )),
-        }
+        let flag = parse_flag(self.first(name)).map_err(|error| ApiError::parameter(name, error))?;
+        Ok(flag.unwrap_or(default))
+    }
+}
+
+/// Parses a boolean in the forms that Go accepts; `None` if `text` is empty.
+fn parse_flag(text: &str) -> Result<Option<bool>, String> {
+    match text {
+        "" => Ok(None),
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(Some(true)),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(Some(false)),
+        other => Err(format!("cannot parse {} to a bool", quote(other))),
     }
 }
 

@@ -183,6 +183,7 @@ impl Proxy {
             times,
             lookback_ms: api_request.lookback().ok().flatten(),
             samples_max: None,
+            use_start_timestamps: None,
             stats_by_step: false,
         };
         let _syntax = hold_syntax(&query.text)?;

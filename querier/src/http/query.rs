@@ -337,6 +337,7 @@ fn write_stats(json: &mut Json, stats: &QueryStats, spent: &Timings) {
     json.raw("},\"samples\":{")
         .int_member("totalQueryableSamples", stats.total_queryable_samples as i64);
     json.int_member("samplesRead", stats.samples_read as i64)
+        .int_member("seriesTouched", stats.series as i64)
         .int_member("peakSamples", stats.peak_samples as i64);
     if !stats.by_step.is_empty() {
         let by_step = || stats.by_step.iter();

@@ -6,6 +6,7 @@
 //! a status code.
 
 mod best;
+mod expression;
 mod score;
 
 use super::{
@@ -25,56 +26,62 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use best::{Best, Found, Order};
+use expression::{Expression, TERMS_MAX};
 use model::{
     error::Warning,
     label::METRIC_NAME,
     matcher::Matcher,
-    metadata::Metadata,
+    metadata::{Metadata, MetricType},
     select::{Select, SelectError},
     time::TimeRange,
 };
 use promql::format::number::write_fixed;
 use promql::format::quote;
-use score::{Algorithm, Fuzzy, SearchTerms};
-use std::{collections::HashMap, mem::take, sync::Arc};
+use score::{Algorithm, SearchTerms};
+use std::{mem::take, sync::Arc};
 use tokio::task::yield_now;
 
 /// The default number of results per response and per line.
 const RESULTS: usize = 100;
 
 /// The most results per line, because a line is built in memory.
-const LINE_RESULTS_MAX: usize = 10_000;
+const LINE_RESULTS_MAX: usize = 1000;
 
-/// The most search terms in a request, and the maximum length of each; every name is compared with all of them.
-const TEXTS_MAX: usize = 20;
+/// The default time range, which ends now.
+const RANGE_MS: i64 = 3_600_000;
+
+/// The maximum length of a term in `search[]`; every name is compared with all of them.
 const TEXT_BYTES_MAX: usize = 256;
 
 /// The number of comparisons, about a millisecond's work at most, after which the task yields. A search whose client
 /// has disconnected ends there.
 const COMPARED_AT_ONCE: usize = 100;
 
-/// The suffixes that a metric name may add to its family name.
-const SUFFIXES: [&str; 6] = ["_total", "_bucket", "_count", "_sum", "_created", "_info"];
-
 pub(super) async fn metric_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     let with_metadata = request.flag("include_metadata", false)?;
-    respond(&querier, &request, Some(METRIC_NAME.to_owned()), with_metadata).await
+    respond(
+        &querier,
+        &request,
+        (Some(METRIC_NAME.to_owned()), "name"),
+        with_metadata,
+    )
+    .await
 }
 
 pub(super) async fn label_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
-    respond(&querier, &request, None, false).await
+    respond(&querier, &request, (None, "name"), false).await
 }
 
 pub(super) async fn label_values(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     let label = unescape_name(request.first("label"));
-    respond(&querier, &request, Some(label), false).await
+    respond(&querier, &request, (Some(label), "value"), false).await
 }
 
-/// Searches the values of `label`, or label names if it is `None`.
+/// Searches the values of `label`, or label names if it is `None`. A result has its text under `key`.
 async fn respond(
     querier: &Arc<Querier>,
     request: &ApiRequest,
-    label: Option<String>,
+    (label, key): (Option<String>, &'static str),
     with_metadata: bool,
 ) -> ApiResult<Response> {
     if !querier.settings.search {
@@ -104,14 +111,13 @@ async fn respond(
     let body = stream::body(querier, async move |pieces| {
         let _permit = permit;
         let mut warnings = take(&mut results.warnings);
-        let batches = results.found.chunks(batch);
-        // Warnings need a line even if there are no results.
-        let lone = (results.found.is_empty() && !warnings.is_empty()).then_some(&[][..]);
-        for found in batches.chain(lone) {
-            let line = results.line(found, take(&mut warnings), with_score);
+        let lone = results.found.is_empty().then_some(&[][..]);
+        for found in results.found.chunks(batch).chain(lone) {
+            let line = results.line(found, key, take(&mut warnings), with_score);
             pieces.send(line).await?;
         }
-        let end = format!("{{\"status\":\"success\",\"has_more\":{}}}\n", results.has_more);
+        let (has_more, returned) = (results.has_more, results.found.len());
+        let end = format!("{{\"status\":\"success\",\"has_more\":{has_more},\"returned\":{returned}}}\n");
         pieces.send(end.into_bytes()).await
     });
     let headers = [
@@ -143,10 +149,15 @@ impl SearchRequest {
             "" => by_score,
             _ => word(request, "sort_dir", &[("asc", false), ("dsc", true)])?,
         };
+        let now = querier.env.clock.now();
+        let range = request.range_or(TimeRange::new(now - RANGE_MS, now))?;
+        if range.0.is_empty() {
+            return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
+        }
         Ok(Self {
             label,
             selectors: selectors(querier, request).await?,
-            range: request.range()?,
+            range,
             terms: terms(request)?,
             order: Order { by_score, descending },
             results_max: match number(request, "limit")?.unwrap_or(RESULTS) {
@@ -159,7 +170,7 @@ impl SearchRequest {
 
     async fn run(self, select: &dyn Select) -> Result<Results, SelectError> {
         // If every name matches and sources return names in the requested order, only the first few need to be read.
-        let first_will_do = self.terms.is_everything() && (self.order.by_score || !self.order.descending);
+        let first_will_do = self.terms.expression.is_none() && (self.order.by_score || !self.order.descending);
         let names_max = if first_will_do {
             self.results_max
         } else {
@@ -178,7 +189,7 @@ impl SearchRequest {
             warnings.push(text.into());
         }
         let mut best = Best::new(self.order, self.results_max);
-        let at_once = COMPARED_AT_ONCE / self.terms.texts().max(1);
+        let at_once = COMPARED_AT_ONCE / self.terms.expression.as_ref().map_or(1, Expression::terms);
         for (index, name) in names.items.into_iter().enumerate() {
             if index % at_once == at_once - 1 {
                 yield_now().await;
@@ -192,7 +203,7 @@ impl SearchRequest {
             found,
             has_more: some_left_out || unseen,
             warnings,
-            metadata: None,
+            metadata: Vec::new(),
         })
     }
 }
@@ -207,30 +218,38 @@ fn terms(request: &ApiRequest) -> ApiResult<SearchTerms> {
             ("jarowinkler", Algorithm::JaroWinkler),
         ],
     )?;
-    let fuzzy = match number(request, "fuzz_threshold")? {
-        Some(percent) if percent > 100 => {
-            return Err(ApiError::parameter("fuzz_threshold", "must be between 0 and 100"));
+    let percent = number(request, "fuzz_threshold")?.unwrap_or(0);
+    if percent > 100 {
+        return Err(ApiError::parameter("fuzz_threshold", "must be between 0 and 100"));
+    }
+    let case_sensitive = request.flag("case_sensitive", true)?;
+    let folded = |text: &str| {
+        if case_sensitive {
+            text.to_owned()
+        } else {
+            text.to_lowercase()
         }
-        percent => percent.map(|percent| Fuzzy {
-            algorithm,
-            score_min: percent as f64 / 100.0,
-        }),
     };
-    if request.all("search[]").count() > TEXTS_MAX {
-        return Err(ApiError::parameter(
-            "search[]",
-            format!("more than {TEXTS_MAX} search terms"),
-        ));
-    }
-    if request.all("search[]").any(|text| text.len() > TEXT_BYTES_MAX) {
-        let text = format!("longer than {TEXT_BYTES_MAX} bytes");
-        return Err(ApiError::parameter("search[]", text));
-    }
-    Ok(SearchTerms::new(
-        request.all("search[]"),
-        request.flag("case_sensitive", true)?,
-        fuzzy,
-    ))
+    let texts = Vec::from_iter(request.all("search[]").filter(|text| !text.is_empty()));
+    let invalid = |text| Err(ApiError::parameter("search[]", text));
+    let expression = match request.first("search_expr") {
+        "" if texts.is_empty() => None,
+        "" if texts.len() > TERMS_MAX => return invalid(format!("more than {TERMS_MAX} search terms")),
+        "" if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX) => {
+            return invalid(format!("longer than {TEXT_BYTES_MAX} bytes"));
+        }
+        "" => Some(Expression::Any(
+            texts.into_iter().map(folded).map(Expression::Has).collect(),
+        )),
+        _ if !texts.is_empty() => return Err(ApiError::bad_data("search[] and search_expr are mutually exclusive")),
+        text => Some(Expression::parse(&folded(text)).map_err(|error| ApiError::parameter("search_expr", error))?),
+    };
+    Ok(SearchTerms {
+        expression,
+        case_sensitive,
+        algorithm,
+        score_min: percent as f64 / 100.0,
+    })
 }
 
 /// Parses a parameter that takes one of `words`; the first is the default.
@@ -260,8 +279,8 @@ struct Results {
     /// Whether a limit excluded some matches.
     has_more: bool,
     warnings: Vec<Warning>,
-    /// Metadata by family; `None` if it was not requested.
-    metadata: Option<HashMap<String, Metadata>>,
+    /// Metadata, sorted by family; empty if it was not requested.
+    metadata: Vec<Metadata>,
 }
 
 impl Results {
@@ -269,35 +288,50 @@ impl Results {
     async fn add_metadata(&mut self, select: &dyn Select) -> Result<(), SelectError> {
         let listed = select.metadata(None).await?;
         self.warnings.extend(listed.warnings);
-        let families = listed.items.into_iter().map(|about| (about.family.clone(), about));
-        self.metadata = Some(families.collect());
+        self.metadata = listed.items;
+        self.metadata.sort_by(|a, b| a.family.cmp(&b.family));
         Ok(())
     }
 
-    /// Returns the metadata of a metric, by its own name or that of its family.
+    /// Returns the metadata of a metric, by its own name or that of a family whose type has such a series.
     fn metadata_of(&self, name: &str) -> Option<&Metadata> {
-        let families = self.metadata.as_ref()?;
-        let family = || {
-            SUFFIXES
-                .iter()
-                .find_map(|suffix| families.get(name.strip_suffix(suffix)?))
+        use MetricType::{Counter, GaugeHistogram, Histogram, Info, Summary};
+        let of = |family| {
+            let rest = &self.metadata[self.metadata.partition_point(|about| &*about.family < family)..];
+            rest.iter().take_while(move |about| about.family == family)
         };
-        families.get(name).or_else(family)
+        let (family, suffix) = name.split_at(name.rfind('_').unwrap_or(0));
+        let kinds: &[MetricType] = match suffix {
+            "_total" if !family.ends_with(suffix) => &[Counter],
+            "_info" if !family.ends_with(suffix) => &[Info],
+            "_bucket" => &[Histogram, GaugeHistogram],
+            "_sum" | "_count" => &[Histogram, GaugeHistogram, Summary],
+            "_gsum" | "_gcount" => &[GaugeHistogram],
+            _ => &[],
+        };
+        of(name)
+            .chain(of(family).filter(|about| kinds.contains(&about.kind)))
+            .next()
     }
 
     /// Encodes one line of the response.
-    fn line(&self, found: &[Found], mut warnings: Vec<Warning>, with_score: bool) -> Vec<u8> {
+    fn line(&self, found: &[Found], key: &str, mut warnings: Vec<Warning>, with_score: bool) -> Vec<u8> {
         let mut json = Json::new();
         json.raw("{").key("results").raw("[");
         for one in found {
-            json.comma().raw("{").key("name").label_string(&one.name);
+            json.comma().raw("{").key(key).label_string(&one.name);
             if with_score {
                 write_fixed(&mut json.key("score").out, one.score);
             }
             if let Some(about) = self.metadata_of(&one.name) {
-                json.text_member("type", about.kind.as_str())
-                    .text_member("help", &about.help)
-                    .text_member("unit", &about.unit);
+                let members = [
+                    ("type", about.kind.as_str()),
+                    ("help", &about.help),
+                    ("unit", &about.unit),
+                ];
+                for (name, text) in members.into_iter().filter(|(_, text)| !text.is_empty()) {
+                    json.text_member(name, text);
+                }
             }
             json.raw("}");
         }

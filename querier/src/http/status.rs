@@ -16,7 +16,6 @@ use crate::{
 };
 use axum::extract::State;
 use model::{error::Warning, select::SelectError};
-use promql::ast::Function;
 use std::sync::Arc;
 
 /// The default and the maximum length of each list in `status/tsdb`.
@@ -196,45 +195,5 @@ pub(super) async fn self_metrics(State(querier): State<Arc<Querier>>) -> ApiResp
 pub(super) async fn walreplay() -> ApiResponse {
     let mut response = ApiResponse::new();
     response.json.raw("{\"min\":0,\"max\":0,\"current\":0}");
-    response
-}
-
-/// Lists the features that clients may use, by category.
-pub(super) async fn features(State(querier): State<Arc<Querier>>) -> ApiResponse {
-    let experimental = querier.settings.experimental_functions;
-    let api = [
-        "exemplars",
-        "label_values_match",
-        "labels_match",
-        "query_stats",
-        "query_warnings",
-        "remote_write_receiver",
-    ];
-    let settings = &querier.settings;
-    let mut response = ApiResponse::new();
-    let json = response.json.raw("{").key("api").raw("{");
-    for name in api {
-        json.key(name).raw("true");
-    }
-    json.key("search").raw(if settings.search { "true" } else { "false" });
-    let promql = [
-        ("delayed_name_removal", settings.delayed_name_removal),
-        ("duration_expr", true),
-        ("extended_range_selectors", settings.extended_range_selectors),
-        ("fill_modifiers", settings.fill_modifiers),
-        ("per_step_stats", settings.stats_by_step),
-        ("type_and_unit_labels", settings.type_and_unit_labels),
-        ("use_start_timestamps", settings.use_start_timestamps),
-    ];
-    json.raw("}").key("promql").raw("{");
-    for (name, on) in promql {
-        json.key(name).raw(if on { "true" } else { "false" });
-    }
-    json.raw("}").key("promql_functions").raw("{");
-    for function in Function::ALL {
-        let on = experimental || !function.signature().experimental;
-        json.key(function.as_str()).raw(if on { "true" } else { "false" });
-    }
-    json.raw("}}");
     response
 }

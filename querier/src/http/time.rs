@@ -46,7 +46,7 @@ pub(crate) const NANOSECONDS: i64 = 1_000_000;
 pub(crate) fn parse_nanoseconds(text: &str) -> Result<i64, String> {
     if let Ok(seconds) = text.parse::<f64>() {
         // Go's durations are nanoseconds in an int64, so Prometheus rejects anything larger.
-        if seconds.abs() * 1e9 > i64::MAX as f64 {
+        if seconds.abs() * 1e9 >= i64::MAX as f64 {
             return Err(format!(
                 "cannot parse {} to a valid duration. It overflows int64",
                 quote(text)

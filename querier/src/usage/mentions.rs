@@ -34,7 +34,7 @@ static VARIABLE: LazyLock<Regex> = LazyLock::new(|| Regex::new(VARIABLE_PATTERN)
 
 static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!(
-        r"#.*|{STRING_PATTERN}|(?:[\w:]|{VARIABLE_PATTERN})+|=~|!~|!=|\S"
+        r"#.*|{STRING_PATTERN}|(?:[\w:.]|{VARIABLE_PATTERN})+|=~|!~|!=|\S"
     ))
     .expect("it is valid")
 });
@@ -93,7 +93,8 @@ pub fn selectors(query: &str, variables: &Variables) -> BTreeSet<String> {
             {
                 rest = &after[2..];
             }
-            "and" | "or" | "unless" | "bool" | "atan2" | "group_left" | "group_right" => {}
+            "and" | "or" | "unless" | "bool" | "atan2" | "bitand" | "bitor" | "bitxor" | "group_left"
+            | "group_right" => {}
             _ if is_called || !token.starts_with(|c: char| c.is_alphabetic() || "_:$[".contains(c)) => {}
             _ => {
                 let names = of_word(token, variables);

@@ -70,6 +70,7 @@ fn read(tracker: &Arc<Tracker>, reader: Reader, text: &str) {
         times: Times::Instant(NOW),
         lookback_ms: None,
         samples_max: None,
+        use_start_timestamps: None,
         stats_by_step: false,
     };
     let observer = tracker.observer(&Tenant::default().into(), reader).unwrap();

@@ -60,6 +60,7 @@ fn graph(text: &str) -> Query {
         },
         lookback_ms: None,
         samples_max: None,
+        use_start_timestamps: None,
         stats_by_step: false,
     }
 }

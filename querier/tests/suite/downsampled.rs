@@ -27,7 +27,8 @@ const END: i64 = 100 * HOUR + 17 * MINUTE;
 type Points = Vec<(i64, f64)>;
 
 /// Each function with its largest relative error, for a series that fills the range and for one that lives 20 minutes.
-const ESTIMATED: [(&str, f64, f64); 12] = [
+const ESTIMATED: [(&str, f64, f64); 13] = [
+    ("integral(gauge[96h])", 0.005, 0.06),
     ("increase(counter[96h])", 0.001, 1e-6),
     ("rate(counter[96h])", 0.001, 1e-6),
     ("sum_over_time(gauge[96h])", 0.005, 1e-9),

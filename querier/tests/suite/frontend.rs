@@ -224,7 +224,6 @@ fn the_promql_scripts_pass_through_both_frontends() {
         .unwrap();
     let settings = QuerierSettings {
         experimental_functions: true,
-        extended_range_selectors: true,
         fill_modifiers: true,
         use_start_timestamps: true,
         ..QuerierSettings::default()

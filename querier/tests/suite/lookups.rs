@@ -264,12 +264,13 @@ async fn status_reports_wal_replay_and_features() {
     );
     let features = api().get("/api/v1/features").await.data();
     assert_eq!(features["promql_functions"]["rate"], true);
+    assert_eq!(features["promql_operators"]["bitand"], true);
     assert_eq!(
         features["promql_functions"]["info"], false,
         "experimental functions are off"
     );
     assert_eq!(
-        (&features["api"]["exemplars"], &features["api"]["search"]),
+        (&features["promql"]["anchored"], &features["api"]["search"]),
         (&json!(true), &json!(false))
     );
 }

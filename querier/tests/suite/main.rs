@@ -2,6 +2,7 @@
 
 mod administration;
 mod bounds;
+mod classic;
 mod common;
 mod distributed;
 mod downsampled;

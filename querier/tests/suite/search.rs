@@ -43,42 +43,56 @@ async fn found(api: &Api, uri: &str) -> (Vec<String>, bool) {
     let end = lines.pop().unwrap();
     assert_eq!(end["status"], "success");
     let results = lines.iter().flat_map(|line| line["results"].as_array().unwrap());
-    let names = results.map(|result| result["name"].as_str().unwrap().to_owned());
+    let key = if uri.starts_with("label_values") {
+        "value"
+    } else {
+        "name"
+    };
+    let names = results.map(|result| result[key].as_str().unwrap().to_owned());
     (names.collect(), end["has_more"].as_bool().unwrap())
 }
 
 #[tokio::test]
 async fn response_is_result_lines_followed_by_a_status_line() {
-    let reply = api().get("/api/v1/search/metric_names?batch_size=3").await;
+    let reply = api().get("/api/v1/search/metric_names?batch_size=3&start=0").await;
     let expected = concat!(
         r#"{"results":[{"name":"dotted.name"},{"name":"http_requests_total"},{"name":"old"}]}"#,
         "\n",
         r#"{"results":[{"name":"up"}]}"#,
         "\n",
-        r#"{"status":"success","has_more":false}"#,
+        r#"{"status":"success","has_more":false,"returned":4}"#,
         "\n",
     );
     reply.is(expected);
     assert_eq!(lines(&reply).len(), 3);
     let form = "search[]=up&include_score=true&include_metadata=1";
     let expected = concat!(
-        r#"{"results":[{"name":"up","score":1,"type":"gauge","help":"Whether it is up","unit":""}]}"#,
+        r#"{"results":[{"name":"up","score":1,"type":"gauge","help":"Whether it is up"}]}"#,
         "\n",
-        r#"{"status":"success","has_more":false}"#,
+        r#"{"status":"success","has_more":false,"returned":1}"#,
         "\n",
     );
     api().post("/api/v1/search/metric_names", form).await.is(expected);
     let nothing = api().get("/api/v1/search/metric_names?search[]=nothing").await;
-    nothing.is("{\"status\":\"success\",\"has_more\":false}\n");
+    nothing.is("{\"results\":[]}\n{\"status\":\"success\",\"has_more\":false,\"returned\":0}\n");
 }
 
 #[tokio::test]
 async fn search_finds_matching_metric_names_label_names_and_values() {
-    let cases: [(&str, &[&str]); 9] = [
+    let cases: [(&str, &[&str]); 12] = [
         ("metric_names?search[]=total", &["http_requests_total"]),
         ("metric_names?search[]=UP", &[]),
         ("metric_names?search[]=UP&case_sensitive=false", &["up"]),
-        ("metric_names?search[]=old&search[]=dot", &["dotted.name", "old"]),
+        (
+            "metric_names?search[]=old&search[]=dot&start=0",
+            &["dotted.name", "old"],
+        ),
+        ("metric_names?search[]=old", &[]),
+        ("metric_names?search_expr=p+AND+NOT+total", &["up"]),
+        (
+            "metric_names?search_expr=UP+or+Dot&case_sensitive=false",
+            &["dotted.name", "up"],
+        ),
         ("metric_names?match[]={job=\"node\"}", &["up"]),
         ("metric_names?match[]=up&match[]=old&start=1709250000", &["up"]),
         ("label_names?search[]=s", &["http.status", "instance"]),
@@ -97,9 +111,12 @@ async fn search_finds_matching_metric_names_label_names_and_values() {
 }
 
 #[tokio::test]
-async fn fuzzy_matching_applies_only_with_a_threshold() {
+async fn threshold_limits_fuzzy_matches() {
     let similar = "metric_names?search[]=htpreqests&fuzz_threshold";
-    assert_eq!(found(&api(), "metric_names?search[]=htpreqests").await.0, [""; 0]);
+    assert_eq!(
+        found(&api(), "metric_names?search[]=htpreqests").await.0,
+        ["http_requests_total"]
+    );
     assert_eq!(found(&api(), &format!("{similar}=20")).await.0, ["http_requests_total"]);
     assert_eq!(found(&api(), &format!("{similar}=99")).await.0, [""; 0]);
     let changed = "metric_names?search[]=http_reqeusts_total&fuzz_alg=jarowinkler&fuzz_threshold=95";
@@ -144,10 +161,13 @@ async fn search_warnings_appear_only_in_the_first_response_line() {
     memory.warnings = vec!["a source is away".to_owned()];
     let mut output = lines(
         &api_of(memory)
-            .get("/api/v1/search/metric_names?search[]=m_11&batch_size=5")
+            .get("/api/v1/search/metric_names?search[]=m_1&batch_size=5")
             .await,
     );
-    assert_eq!(output.pop(), Some(json!({"status": "success", "has_more": true})));
+    assert_eq!(
+        output.pop(),
+        Some(json!({"status": "success", "has_more": true, "returned": 100}))
+    );
     let text = "this server searches at most 1000 names; narrow the selectors or the time";
     assert_eq!(output[0]["warnings"], json!(["a source is away", text]));
     assert!(output[1..].iter().all(|line| line.get("warnings").is_none()));
@@ -169,7 +189,7 @@ async fn histogram_series_gets_the_metadata_of_its_family() {
             .get("/api/v1/search/metric_names?include_metadata=true")
             .await,
     );
-    let known = json!({"name": "took_seconds_bucket", "type": "histogram", "help": "Time", "unit": ""});
+    let known = json!({"name": "took_seconds_bucket", "type": "histogram", "help": "Time"});
     assert_eq!(output[0]["results"], json!([known, {"name": "unheard_of"}]));
 }
 
@@ -219,6 +239,11 @@ async fn invalid_parameters_and_source_failures_get_error_statuses() {
             "include_score",
             "cannot parse \"x\" to a bool",
         ),
+        (
+            "label_names?search_expr=a+b",
+            "search_expr",
+            "expected AND, OR or the end after a term",
+        ),
         ("label_values", "label", "a label name is required"),
         (
             &format!("label_names?search[]={long}"),
@@ -226,9 +251,9 @@ async fn invalid_parameters_and_source_failures_get_error_statuses() {
             "longer than 256 bytes",
         ),
         (
-            &format!("label_names?{}", "search[]=a&".repeat(21)),
+            &format!("label_names?{}", "search[]=a&".repeat(33)),
             "search[]",
-            "more than 20 search terms",
+            "more than 32 search terms",
         ),
     ];
     for (uri, name, text) in cases {

@@ -127,7 +127,7 @@ impl Round<'_> {
                 %tenant, series,
                 "when OTLP deltas pause, `increase` and `rate` can show the last delta of a burst at twice its size, \
                  and `irate` keeps its last value; \
-                 for exact values, query `increase(x[5m] anchored)` with --enable-feature=promql-extended-range-selectors, \
+                 for exact values, query `increase(x[5m] anchored)`, \
                  or send cumulative points"
             );
         }

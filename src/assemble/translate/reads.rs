@@ -3,6 +3,7 @@
 use super::enabled;
 use crate::settings::{QUERY_SAMPLES_MAX_DEFAULT, Settings, bucket};
 use model::{env::Env, memory::Consumer, quota::Quota};
+use promql::ast::Quoting;
 use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,7 +88,12 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
         },
         experimental_functions: settings.query_experimental_functions || enabled("promql-experimental-functions"),
         delayed_name_removal: enabled("promql-delayed-name-removal"),
-        extended_range_selectors: enabled("promql-extended-range-selectors"),
+        quoting: if enabled("promql-unquoted-utf8-names") {
+            Quoting::Minimal
+        } else {
+            Quoting::Portable
+        },
+        native_as_classic: enabled("promql-native-histograms-as-classic"),
         fill_modifiers: enabled("promql-binop-fill-modifiers"),
         use_start_timestamps: super::uses_starts(settings),
         type_and_unit_labels: enabled("type-and-unit-labels"),

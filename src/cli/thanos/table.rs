@@ -67,7 +67,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("*", "disable-admin-operations?", Unnecessary("they are off unless --web.enable-admin-api is set")),
     Row("*", "web.external-prefix", Custom("`--web.external-url`", values::external_prefix)),
     Row("*", "enable-feature", Custom("The same, without Thanos's performance features", values::features)),
-    Row("*", "query.enable-x-functions? query-frontend.enable-x-functions?", Refuse(OFF, "use rate, increase and delta, with --enable-feature=promql-extended-range-selectors if needed")),
+    Row("*", "query.enable-x-functions? query-frontend.enable-x-functions?", Refuse(OFF, "use rate, increase and delta, with `anchored` or `smoothed` if needed")),
     Row(SERVERS, "grpc-address", Rename("grpc.address")),
     Row(SERVERS, "grpc-server-tls-cert", Tls(GRPC_TLS, SERVER, "cert_file")),
     Row(SERVERS, "grpc-server-tls-key", Tls(GRPC_TLS, SERVER, "key_file")),

@@ -114,6 +114,7 @@ impl Condition {
             // Use a minimal lookback, so that a series missing from the scrape at `at` counts as ended.
             lookback_ms: Some(1),
             samples_max: None,
+            use_start_timestamps: None,
             stats_by_step: false,
         };
         let failed = |error: QueryError| format!("cannot evaluate {}: {error}", self.name);

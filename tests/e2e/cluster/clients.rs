@@ -82,11 +82,7 @@ fn totals_pushed_by_python_clients_stay_exact_when_a_node_is_killed() -> Result<
 #[test]
 #[ignore = "needs python-with-clients"]
 fn sparse_deltas_of_four_workers_raise_the_same_alerts_as_cumulative_points() -> Result<()> {
-    let cluster = Cluster::start_with(
-        3,
-        3,
-        &["--enable-feature=otlp-deltatocumulative,promql-extended-range-selectors"],
-    )?;
+    let cluster = Cluster::start_with(3, 3, &["--enable-feature=otlp-deltatocumulative"])?;
     let output = Command::new("python-with-clients")
         .arg(concat!(
             env!("CARGO_MANIFEST_DIR"),

@@ -25,6 +25,8 @@ pub(crate) enum Note<'a> {
     InvalidRatio { got: Bits, capped: i8 },
     #[error("quantile value should be between 0 and 1, got {0}")]
     InvalidQuantile(Bits),
+    #[error("strategy should be 0, 1, or 2 (default), using 2, got {0}")]
+    InvalidStrategy(Bits),
     #[error("bucket label \"le\" is missing or has a malformed value of {}{}", quote(.value), for_metric(.metric))]
     BadBucketLabel { metric: Cow<'a, str>, value: Cow<'a, str> },
     #[error("encountered a mix of histograms and floats for metric name {}", quote(.0))]
@@ -137,6 +139,7 @@ impl Note<'_> {
         match self {
             Note::InvalidRatio { .. }
             | Note::InvalidQuantile(_)
+            | Note::InvalidStrategy(_)
             | Note::BadBucketLabel { .. }
             | Note::FloatsAndHistograms(_)
             | Note::FloatsAndHistogramsAggregated
@@ -166,6 +169,7 @@ impl Note<'_> {
         match self {
             Note::InvalidRatio { got, capped } => Note::InvalidRatio { got, capped },
             Note::InvalidQuantile(got) => Note::InvalidQuantile(got),
+            Note::InvalidStrategy(got) => Note::InvalidStrategy(got),
             Note::BadBucketLabel { metric, value } => Note::BadBucketLabel {
                 metric: own(metric),
                 value: own(value),

@@ -1,4 +1,4 @@
-//! Duration expressions: literals and arithmetic on them, which Prometheus 3.14 enables by default.
+//! Duration expressions: literals and arithmetic on them.
 //!
 //! The parser builds them, and the planner resolves them once per query, when start, end and step are known.
 
@@ -98,10 +98,11 @@ impl DurationExpr {
         }
     }
 
-    /// Returns a literal's value in milliseconds, or `None` for an expression that must be resolved.
+    /// Returns a literal's value in milliseconds, or `None` for an expression that must be resolved. A literal in
+    /// parentheses is such an expression.
     pub fn literal_ms(&self) -> Option<i64> {
         match &self.kind {
-            DurationKind::Number(number) => Some(whole_milliseconds(number.value)),
+            DurationKind::Number(number) => (!self.parens).then(|| whole_milliseconds(number.value)),
             DurationKind::Sign(..)
             | DurationKind::Binary(..)
             | DurationKind::Step
@@ -136,7 +137,10 @@ impl DurationExpr {
         if seconds.is_nan() || seconds.abs() > SECONDS_MAX {
             return Err(self.error("duration is out of range"));
         }
-        Ok((seconds * 1000.0) as i64)
+        Ok(match self.kind {
+            DurationKind::Number(_) => whole_milliseconds(seconds),
+            _ => (seconds * 1000.0) as i64,
+        })
     }
 
     fn seconds(&self, times: DurationTimes) -> Result<f64, DurationError> {
@@ -148,8 +152,8 @@ impl DurationExpr {
             }
             DurationKind::Step => times.step_ms as f64 / 1000.0,
             DurationKind::Range => times.range_ms as f64 / 1000.0,
-            DurationKind::MinOf(left, right) => go_min(left.seconds(times)?, right.seconds(times)?),
-            DurationKind::MaxOf(left, right) => -go_min(-left.seconds(times)?, -right.seconds(times)?),
+            DurationKind::MinOf(left, right) => left.seconds(times)?.min(right.seconds(times)?),
+            DurationKind::MaxOf(left, right) => left.seconds(times)?.max(right.seconds(times)?),
             DurationKind::Binary(op, left, right) => {
                 let (left, right) = (left.seconds(times)?, right.seconds(times)?);
                 match op {
@@ -177,15 +181,6 @@ impl DurationExpr {
 /// Converts a literal from seconds to milliseconds. Like Prometheus, rounds to nanoseconds and then truncates.
 pub(crate) fn whole_milliseconds(seconds: f64) -> i64 {
     (seconds * 1e9).round() as i64 / 1_000_000
-}
-
-/// Returns the smaller value, or NaN if either is NaN, like Go's `math.Min`.
-fn go_min(left: f64, right: f64) -> f64 {
-    if left.is_nan() || right.is_nan() {
-        f64::NAN
-    } else {
-        left.min(right)
-    }
 }
 
 impl fmt::Display for DurationOp {

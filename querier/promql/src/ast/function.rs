@@ -1,4 +1,4 @@
-//! The functions of PromQL 3.14 and their signatures.
+//! The functions of PromQL and their signatures.
 //!
 //! One table generates the enum, the names and the signatures, so they cannot disagree. The type checker reads the
 //! signatures; the planner and the operators match on the enum.
@@ -102,6 +102,7 @@ functions! {
     Idelta = "idelta" (Matrix) 0 -> Vector;
     Increase = "increase" (Matrix) 0 -> Vector;
     Info = "info" (Vector, Vector) 1 -> Vector experimental;
+    Integral = "integral" (Matrix, Scalar) 1 -> Vector experimental;
     Irate = "irate" (Matrix) 0 -> Vector;
     LabelJoin = "label_join" (Vector, String, String, String) -1 -> Vector;
     LabelReplace = "label_replace" (Vector, String, String, String, String) 0 -> Vector;

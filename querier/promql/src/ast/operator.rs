@@ -1,6 +1,6 @@
 //! Aggregation operators, binary operators and vector matching.
 
-use super::ValueType;
+use super::{Quoting, ValueType};
 use std::fmt;
 
 /// An aggregation operator.
@@ -124,6 +124,12 @@ pub enum BinaryOp {
     Pow,
     /// `atan2`
     Atan2,
+    /// `bitand`
+    BitAnd,
+    /// `bitor`
+    BitOr,
+    /// `bitxor`
+    BitXor,
     /// `==`
     Equal,
     /// `!=`
@@ -149,6 +155,31 @@ pub enum BinaryOp {
 }
 
 impl BinaryOp {
+    /// All operators.
+    pub const ALL: [Self; 21] = [
+        Self::Add,
+        Self::Sub,
+        Self::Mul,
+        Self::Div,
+        Self::Mod,
+        Self::Pow,
+        Self::Atan2,
+        Self::BitAnd,
+        Self::BitOr,
+        Self::BitXor,
+        Self::Equal,
+        Self::NotEqual,
+        Self::Less,
+        Self::LessEqual,
+        Self::Greater,
+        Self::GreaterEqual,
+        Self::TrimUpper,
+        Self::TrimLower,
+        Self::And,
+        Self::Or,
+        Self::Unless,
+    ];
+
     /// Returns the operator's symbol or keyword.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -159,6 +190,9 @@ impl BinaryOp {
             BinaryOp::Mod => "%",
             BinaryOp::Pow => "^",
             BinaryOp::Atan2 => "atan2",
+            BinaryOp::BitAnd => "bitand",
+            BinaryOp::BitOr => "bitor",
+            BinaryOp::BitXor => "bitxor",
             BinaryOp::Equal => "==",
             BinaryOp::NotEqual => "!=",
             BinaryOp::Less => "<",
@@ -191,6 +225,11 @@ impl BinaryOp {
         matches!(self, BinaryOp::And | BinaryOp::Or | BinaryOp::Unless)
     }
 
+    /// Returns whether this is `bitand`, `bitor` or `bitxor`.
+    pub const fn is_bitwise(self) -> bool {
+        matches!(self, BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor)
+    }
+
     /// Returns the precedence; a higher value binds more tightly.
     pub const fn precedence(self) -> u8 {
         match self {
@@ -206,6 +245,7 @@ impl BinaryOp {
             | BinaryOp::TrimLower => 3,
             BinaryOp::Add | BinaryOp::Sub => 4,
             BinaryOp::Mul | BinaryOp::Div | BinaryOp::Mod | BinaryOp::Atan2 => 5,
+            BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor => 5,
             BinaryOp::Pow => 6,
         }
     }
@@ -237,6 +277,8 @@ pub struct Matching {
     pub fill_left: Option<f64>,
     /// The value substituted for a missing series on the right side.
     pub fill_right: Option<f64>,
+    /// How the labels are printed.
+    pub quoting: Quoting,
 }
 
 /// Compares fill values bitwise, so that `fill(NaN)` equals itself.

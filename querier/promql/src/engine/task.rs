@@ -48,7 +48,7 @@ pub(super) fn describe(job: &Job, reduction: &Reduction<'_>, sides: &[u8]) -> Op
             "subquery_step": options.subquery_step_ms,
             "samples_max": prepared.samples_max.min(i64::MAX as usize),
             "delayed_name_removal": options.delayed_name_removal,
-            "use_start_timestamps": options.use_start_timestamps,
+            "use_start_timestamps": prepared.settings.use_start_timestamps,
             "type_and_unit_labels": options.type_and_unit_labels,
             "position": [reduction.node.span.start, reduction.node.span.end],
         });
@@ -192,6 +192,7 @@ fn read(task: &Value) -> Option<(Query, EngineOptions)> {
         },
         lookback_ms: Some(number("lookback")?),
         samples_max: Some(number("samples_max")?.try_into().ok()?),
+        use_start_timestamps: None,
         stats_by_step: false,
     };
     // Enable all language features: the querier that sent the task has already checked the query against its own

@@ -44,7 +44,6 @@ pub(crate) fn anchored_resets(window: &Window<'_>, notes: &mut Notes<'_>) -> Opt
     resets(
         &Window {
             samples: anchored(window)?,
-            use_start_timestamps: false,
             ..*window
         },
         notes,
@@ -134,6 +133,7 @@ mod tests {
             range_ms: 1000,
             params: [0.0; 2],
             use_start_timestamps: true,
+            lookback_ms: 0,
         };
         let mut all = Annotations::default();
         let point = kernel(

@@ -17,7 +17,7 @@ use model::{
         Histogram, ResetHint,
         arithmetic::{Combined, IncompatibleSchemas},
     },
-    sample::HistogramSample,
+    sample::{HistogramSample, is_start_timestamp_reset},
     time::Timestamp,
 };
 use std::{ops::RangeInclusive, sync::Arc};
@@ -38,18 +38,18 @@ fn extended(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind, smo
         notes.floats_and_histograms();
         return None;
     }
-    let samples = relevant_samples(window, smoothed)?;
-    if samples.histograms.is_empty() {
-        let change = float_change(&samples, window, rate_kind.counter, smoothed);
+    if window.samples.histograms.is_empty() {
+        let change = float_change(window, rate_kind.counter, smoothed)?;
         return Some(Point::Float(if rate_kind.per_second {
             change / window.seconds()
         } else {
             change
         }));
     }
+    let samples = relevant_histograms(window, smoothed)?;
     let is_gauge = |sample: &HistogramSample| sample.histogram.reset_hint == ResetHint::Gauge;
-    let (first, last) = (samples.histograms.first()?, samples.histograms.last()?);
-    if rate_kind.counter && samples.histograms.iter().any(is_gauge) {
+    let (first, last) = (samples.first()?, samples.last()?);
+    if rate_kind.counter && samples.iter().any(is_gauge) {
         notes.not_a_counter();
     }
     if !(rate_kind.counter || is_gauge(first) && is_gauge(last)) {
@@ -60,13 +60,7 @@ fn extended(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind, smo
             notes.add(Note::ReconciledBounds(operation));
         }
     };
-    let Ok(mut change) = histogram_change(
-        samples.histograms,
-        window,
-        rate_kind.counter,
-        smoothed,
-        &mut on_combined,
-    ) else {
+    let Ok(mut change) = histogram_change(samples, window, rate_kind.counter, smoothed, &mut on_combined) else {
         notes.exponential_and_custom();
         return None;
     };
@@ -78,63 +72,20 @@ fn extended(window: &Window<'_>, notes: &mut Notes<'_>, rate_kind: RateKind, smo
     Some(Point::Histogram(Arc::new(change)))
 }
 
-/// Returns the samples from the one that determines the left edge's value to the one that determines the right edge's.
-/// Returns `None` if there is no sample after the left edge, or none at or before the right edge.
-fn relevant_samples<'a>(window: &Window<'a>, smoothed: bool) -> Option<Samples<'a>> {
-    let samples = window.samples;
-    let (floats, histograms) = (samples.times, samples.histograms);
-    let before = [
-        floats.partition_point(|&at| at <= window.start),
-        histograms.partition_point(|sample| sample.at <= window.start),
-    ];
-    let within = [
-        floats.partition_point(|&at| at <= window.end),
-        histograms.partition_point(|sample| sample.at <= window.end),
-    ];
-    let nothing_after_start = if smoothed {
-        before == [floats.len(), histograms.len()]
-    } else {
-        before == within
-    };
-    if nothing_after_start || within == [0, 0] {
-        return None;
-    }
-    let at_left = [
-        before[0].checked_sub(1).map(|i| floats[i]),
-        before[1].checked_sub(1).map(|i| histograms[i].at),
-    ];
-    let first = [
-        before[0] - usize::from(at_left[0].is_some() && at_left[0] > at_left[1]),
-        before[1] - usize::from(at_left[1].is_some() && at_left[1] > at_left[0]),
-    ];
-    let mut end = within;
-    let ends_exactly = floats[..within[0]].last() == Some(&window.end)
-        || histograms[..within[1]]
-            .last()
-            .is_some_and(|sample| sample.at == window.end);
-    if smoothed && !ends_exactly {
-        let next = [
-            floats.get(within[0]).copied(),
-            histograms.get(within[1]).map(|sample| sample.at),
-        ];
-        match next {
-            [Some(float), Some(histogram)] if histogram < float => end[1] += 1,
-            [Some(_), _] => end[0] += 1,
-            [None, Some(_)] => end[1] += 1,
-            [None, None] => {}
-        }
-    }
-    Some(samples.slice(first[0]..end[0], first[1]..end[1]))
+/// Returns the histograms from the one that determines the left edge's value to the one that determines the right
+/// edge's. Returns `None` if there is none after the left edge, or none at or before the right edge.
+fn relevant_histograms<'a>(window: &Window<'a>, smoothed: bool) -> Option<&'a [HistogramSample]> {
+    let all = window.samples.histograms;
+    let [before, within] = [window.start, window.end].map(|edge| all.partition_point(|sample| sample.at <= edge));
+    let ends_between = all[..within].last()?.at < window.end;
+    let end = all.len().min(within + usize::from(smoothed && ends_between));
+    (before < end).then(|| &all[before.saturating_sub(1)..end])
 }
 
 /// Returns the range of sample indexes whose values are used without interpolation. In a smoothed window, this excludes
 /// a first or last sample that lies outside the edges.
-fn uninterpolated(
-    times: impl Fn(usize) -> Timestamp,
-    count: usize,
-    window: &Window<'_>,
-    smoothed: bool,
-) -> RangeInclusive<usize> {
+fn uninterpolated(samples: &[HistogramSample], window: &Window<'_>, smoothed: bool) -> RangeInclusive<usize> {
+    let (times, count) = (|index: usize| samples[index].at, samples.len());
     let between_left = smoothed && count > 1 && times(0) < window.start;
     let between_right = smoothed && count > 1 && times(count - 1) > window.end;
     usize::from(between_left)..=count - 1 - usize::from(between_right)
@@ -145,41 +96,91 @@ fn fraction(from: Timestamp, to: Timestamp, at: Timestamp) -> f64 {
     at.wrapping_sub(from) as f64 / to.wrapping_sub(from) as f64
 }
 
-fn float_change(samples: &Samples<'_>, window: &Window<'_>, counter: bool, smoothed: bool) -> f64 {
-    let (times, values) = (samples.times, samples.values);
-    let last = values.len() - 1;
-    let uninterpolated = uninterpolated(|index| times[index], values.len(), window, smoothed);
-    let between = |from: usize, at: Timestamp| {
-        interpolate(
-            (times[from], values[from]),
-            (times[from + 1], values[from + 1]),
-            at,
-            counter,
-        )
-    };
-    let left = if *uninterpolated.start() > 0 {
-        between(0, window.start)
-    } else {
-        values[0]
-    };
-    let right = if *uninterpolated.end() < last {
-        between(last - 1, window.end)
-    } else {
-        values[last]
-    };
-    let mut change = right - left;
-    if counter {
-        let (mut before, mut resets) = (left, 0.0);
-        let inner = uninterpolated.filter(|&index| times[index] > window.start && times[index] < window.end);
-        for value in inner.map(|index| values[index]).chain([right]) {
-            if value < before {
-                resets += before;
-            }
-            before = value;
-        }
-        change += resets;
+/// A float sample, or the value at an edge of the window.
+#[derive(Clone, Copy)]
+struct Reading {
+    at: Timestamp,
+    value: f64,
+    /// The counter's start timestamp; 0 if it is unknown or not used.
+    start: Timestamp,
+}
+
+impl Reading {
+    fn restarts_after(self, earlier: Self) -> bool {
+        is_start_timestamp_reset((earlier.at, earlier.start), (self.at, self.start))
     }
-    change
+
+    /// Returns whether the counter started after `time`.
+    fn starts_after(self, time: Timestamp) -> bool {
+        self.start > time && is_start_timestamp_reset((time, time), (self.at, self.start))
+    }
+
+    /// Returns the counter as it was at its start.
+    fn origin(self) -> Self {
+        Self {
+            at: self.start,
+            value: 0.0,
+            ..self
+        }
+    }
+}
+
+fn float_change(window: &Window<'_>, counter: bool, smoothed: bool) -> Option<f64> {
+    let Samples {
+        times, values, starts, ..
+    } = window.samples;
+    let starts = if counter && window.use_start_timestamps {
+        starts
+    } else {
+        &[]
+    };
+    let reading = |index: usize| Reading {
+        at: times[index],
+        value: values[index],
+        start: starts.get(index).copied().unwrap_or(0),
+    };
+    let [before, within] = [window.start, window.end].map(|edge| times.partition_point(|at| *at <= edge));
+    if before == times.len() {
+        return None;
+    }
+    // A counter that started within the lookback is known to have been 0 then.
+    let first = reading(0);
+    let origin = first
+        .starts_after(window.start.saturating_sub(window.lookback_ms))
+        .then(|| first.origin());
+    if within == 0 && origin.is_none_or(|origin| origin.at > window.end) {
+        return None;
+    }
+    // `count` is the number of samples up to the edge.
+    let at_edge = |at: Timestamp, count: usize| {
+        let (earlier, later) = (
+            count.checked_sub(1).map(reading),
+            (count < times.len()).then(|| reading(count)),
+        );
+        let (from, to) = match (earlier, later) {
+            (Some(earlier), _) if earlier.at == at => return earlier,
+            (Some(earlier), Some(later)) if later.starts_after(at) => (earlier, later.origin()),
+            (Some(earlier), Some(later)) if later.restarts_after(earlier) => (later.origin(), later),
+            (Some(earlier), later) => (earlier, later.unwrap_or(earlier)),
+            (None, _) => (origin.unwrap_or(first), first),
+        };
+        let value = match smoothed && from.at <= at && at < to.at {
+            true => interpolate((from.at, from.value), (to.at, to.value), at, counter),
+            false => from.value,
+        };
+        let start = if from.start > at { 0 } else { from.start };
+        Reading { at, value, start }
+    };
+    let (left, right) = (at_edge(window.start, before), at_edge(window.end, within));
+    let (mut earlier, mut resets) = (left, 0.0);
+    let inner = (before..within).map(reading).filter(|sample| sample.at < window.end);
+    for later in inner.chain([right]).filter(|_| counter) {
+        if later.value < earlier.value || later.restarts_after(earlier) {
+            resets += earlier.value;
+        }
+        earlier = later;
+    }
+    Some(right.value - left.value + resets)
 }
 
 /// Interpolates linearly between two float samples. After a counter reset, interpolates from zero.
@@ -197,7 +198,7 @@ fn histogram_change(
     on_combined: &mut impl FnMut(Combined, HistogramOperation),
 ) -> Result<Histogram, IncompatibleSchemas> {
     let last = samples.len() - 1;
-    let uninterpolated = uninterpolated(|index| samples[index].at, samples.len(), window, smoothed);
+    let uninterpolated = uninterpolated(samples, window, smoothed);
     let between = |from: usize, at: Timestamp| interpolate_histograms(&samples[from], &samples[from + 1], at, counter);
     let left = if *uninterpolated.start() > 0 {
         between(0, window.start)?
@@ -290,6 +291,7 @@ mod tests {
                 range_ms: range,
                 params: [0.0; 2],
                 use_start_timestamps: false,
+                lookback_ms: 0,
             };
             let mut all = Annotations::default();
             let mut notes = Notes {

@@ -16,13 +16,13 @@ pub(crate) fn unary_function(function: Function) -> Option<fn(f64) -> f64> {
         Function::Ceil => f64::ceil,
         Function::Cos => f64::cos,
         Function::Cosh => cosh,
-        Function::Deg => |value| value * 180.0 / std::f64::consts::PI,
+        Function::Deg => |value| value * (180.0 / std::f64::consts::PI),
         Function::Exp => f64::exp,
         Function::Floor => f64::floor,
         Function::Ln => f64::ln,
         Function::Log10 => f64::log10,
         Function::Log2 => f64::log2,
-        Function::Rad => |value| value * std::f64::consts::PI / 180.0,
+        Function::Rad => |value| value * (std::f64::consts::PI / 180.0),
         Function::Sgn => sign,
         Function::Sin => f64::sin,
         Function::Sinh => sinh,
@@ -93,7 +93,7 @@ fn sign(value: f64) -> f64 {
 fn date(seconds: f64) -> Date {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     let is_time = (-LIMIT..LIMIT).contains(&seconds);
-    Date::of(if is_time { seconds as i64 } else { i64::MAX })
+    Date::of(if is_time { seconds.floor() as i64 } else { i64::MAX })
 }
 
 /// Like Go's `math.Min`: -Inf if either value is -Inf, otherwise NaN if either is NaN. -0 is less than 0.
@@ -141,6 +141,10 @@ pub(crate) fn quantile(phi: f64, values: &[f64]) -> f64 {
     let upper = (lower + 1).min(values.len() - 1);
     let weight = rank - rank.floor();
     let [below, above] = keys_at(values, [lower, upper]).map(|key| f64::from_bits(flipped(key) as u64));
+    // Interpolation would turn an infinity into NaN, and the smallest numbers into 0.
+    if weight == 0.0 || below.to_bits() == above.to_bits() {
+        return below;
+    }
     below * (1.0 - weight) + above * weight
 }
 

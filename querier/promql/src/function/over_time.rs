@@ -377,6 +377,33 @@ pub(crate) fn quantile_of(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<
     float(quantile(phi, values))
 }
 
+/// Returns the area under the floats, in value-seconds. Between two samples, the series has the earlier value with
+/// strategy 0, the later with 1, and otherwise their mean. NaN counts as 0.
+pub(crate) fn integral(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
+    let (mut sum, mut error) = (0.0, 0.0);
+    for (values, times) in floats_only(window, notes)?
+        .windows(2)
+        .zip(window.samples.times.windows(2))
+    {
+        let [earlier, later] = [values[0], values[1]].map(|value| if value.is_nan() { 0.0 } else { value });
+        // The second number is the rounding error of the first.
+        let heights = match window.params[0] {
+            0.0 => [earlier, 0.0],
+            1.0 => [later, 0.0],
+            _ if (earlier + later).is_infinite() => [earlier.midpoint(later), 0.0],
+            _ => {
+                let (mut both, mut lost) = (earlier, 0.0);
+                kahan_add(later, &mut both, &mut lost);
+                [both / 2.0, lost / 2.0]
+            }
+        };
+        let seconds = times[1].wrapping_sub(times[0]) as f64 / 1000.0;
+        error += heights[1] * seconds;
+        kahan_add(heights[0] * seconds, &mut sum, &mut error);
+    }
+    float(if sum.is_infinite() { sum } else { sum + error })
+}
+
 /// Returns the variance of the floats.
 pub(crate) fn variance(window: &Window<'_>, notes: &mut Notes<'_>) -> Option<Point> {
     float(variance_of(floats_only(window, notes)?))
@@ -447,6 +474,7 @@ mod tests {
             range_ms: 1000,
             params: [param, 0.0],
             use_start_timestamps: false,
+            lookback_ms: 0,
         };
         let point = kernel(
             &window,

@@ -160,6 +160,8 @@ pub(crate) struct Window<'a> {
     pub(crate) params: [f64; 2],
     /// Whether start timestamps are used to detect counter starts and resets.
     pub(crate) use_start_timestamps: bool,
+    /// How far `anchored` and `smoothed` windows read beyond their edges.
+    pub(crate) lookback_ms: i64,
 }
 
 impl Window<'_> {

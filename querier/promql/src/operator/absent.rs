@@ -5,7 +5,7 @@ use crate::{
     function::window::Samples,
     operator::{
         Evaluator, Scratch,
-        column::{Cells, Column, Matrix},
+        column::{Cells, Column, Matrix, is_metadata},
         part::PART_SERIES_MIN,
         range::{SampleCounter, check_extension, for_each_window},
     },
@@ -13,7 +13,7 @@ use crate::{
     query::QueryError,
 };
 use model::{
-    label::{Labels, METRIC_NAME},
+    label::Labels,
     matcher::{MatchOp, Matcher},
     select::WindowUse,
 };
@@ -43,7 +43,7 @@ impl Evaluator<'_> {
                     grid,
                     scratch,
                     |first, grid, scratch| {
-                        let (samples, mut counter) = (Samples::of(&scratch.buffer), SampleCounter::default());
+                        let (samples, mut counter) = (Samples::of(&scratch.buffer), SampleCounter::new(&frame));
                         for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {
                             present[first + step] |= !window.samples.is_empty();
                             counter.add(first + step, &window.samples, shared).map(drop)
@@ -97,7 +97,7 @@ fn equality_labels(arg: &Node) -> Labels {
     // Matcher order matters. A label's first equality matcher sets the label, and any later matcher on that label
     // removes it again. Earlier matchers are ignored.
     let mut fixed: BTreeMap<&str, Option<&str>> = BTreeMap::new();
-    for matcher in matchers.iter().filter(|matcher| &*matcher.name != METRIC_NAME) {
+    for matcher in matchers.iter().filter(|matcher| !is_metadata(&matcher.name)) {
         match fixed.entry(&matcher.name) {
             Entry::Vacant(entry) if matcher.op == MatchOp::Equal => {
                 entry.insert(Some(&matcher.value));

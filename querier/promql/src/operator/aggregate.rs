@@ -96,11 +96,6 @@ impl Evaluator<'_> {
                     let matrix = self.range_columns(&call, grid)?;
                     groups.add_all(matrix, &mut self.notes)?;
                 } else {
-                    if drops_name && !delayed {
-                        // The input series still carry the name, type and unit labels that the function would drop, so
-                        // the grouping must ignore those labels.
-                        groups.finder.ignore_metadata();
-                    }
                     for batch in items.chunks(batch_series(grid)) {
                         self.add_batch(
                             batch,

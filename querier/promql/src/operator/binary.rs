@@ -20,7 +20,7 @@ pub(super) fn drops_name(op: BinaryOp) -> bool {
     matches!(
         op,
         BinaryOp::Add | BinaryOp::Sub | BinaryOp::Mul | BinaryOp::Div | BinaryOp::Mod | BinaryOp::Pow | BinaryOp::Atan2
-    )
+    ) || op.is_bitwise()
 }
 
 /// Applies `op` to two values. Returns the result and whether it passes the filter (always true except for

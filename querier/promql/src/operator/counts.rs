@@ -4,7 +4,13 @@
 //! Subqueries and step-invariant expressions run on their own grid, whose steps differ from the query's, so they use
 //! separate counters ([`Counts::for_inner_grid`]).
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    ops::Range,
+    sync::atomic::{AtomicU64, Ordering},
+};
+
+/// Per-step counters are omitted for a grid with more steps than this.
+const STEPS_MAX: usize = 100_000;
 
 /// Counters of the samples that selectors processed.
 #[derive(Debug, Default)]
@@ -18,8 +24,9 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    /// Creates zeroed counters, with per-step counters for `steps` steps.
+    /// Creates zeroed counters, with per-step counters for `steps` steps unless those are too many.
     pub(crate) fn new(steps: usize) -> Self {
+        let steps = if steps <= STEPS_MAX { steps } else { 0 };
         Self {
             steps: std::iter::repeat_with(Default::default).take(steps).collect(),
             ..Self::default()
@@ -59,11 +66,24 @@ impl Counts {
         }
     }
 
-    /// Adds a subquery's count of samples read. Its queryable samples are not added here, because the enclosing range
-    /// function counts them per window.
-    pub(crate) fn add_read(&self, inner: &Counts) {
-        self.add(0, inner.read());
-        self.add_at(0, 0, inner.read());
+    /// Adds the counts of a subquery with `steps` steps. `windows` has, for each outer step, the inner steps that it
+    /// uses. Without counts per step, all inner steps are assumed to have equal shares.
+    pub(crate) fn add_subquery(&self, inner: &Counts, steps: usize, windows: impl Iterator<Item = Range<usize>>) {
+        let mut sums = vec![[0; 2]];
+        sums.extend(inner.steps().scan([0; 2], |sum, [queryable, read]| {
+            *sum = [sum[0] + queryable, sum[1] + read];
+            Some(*sum)
+        }));
+        let share = |total: u64, end: usize| (u128::from(total) * end as u128 / steps.max(1) as u128) as u64;
+        let even = |end: usize| [inner.queryable(), inner.read()].map(|total| share(total, end));
+        let until = |end: usize| sums.get(end).copied().unwrap_or_else(|| even(end));
+        let (mut used, mut queryable) = (0, 0_u64);
+        for (step, window) in windows.enumerate() {
+            let (before, new, all) = (until(window.start), until(window.start.max(used)), until(window.end));
+            self.add_at(step, all[0] - before[0], all[1].saturating_sub(new[1]));
+            (used, queryable) = (window.end, queryable.saturating_add(all[0] - before[0]));
+        }
+        self.add(queryable, inner.read());
     }
 
     /// Returns the number of samples in the windows of all steps. A sample in several windows counts once for each.

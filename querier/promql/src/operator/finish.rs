@@ -177,7 +177,7 @@ fn windows(evaluator: &mut Evaluator<'_>, node: &Node, grid: Grid) -> Result<Val
         let mut series = MatrixSeries::default();
         let samples = Samples::of(&scratch.buffer);
         for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {
-            let samples = window.samples.len() as u64;
+            let samples = window.samples.len() as u64 * u64::from(frame.is_counted);
             shared.counts.add(samples, samples);
             shared.counts.add_at(step, samples, samples);
             let times = window.samples.times.iter().copied();

@@ -1,15 +1,15 @@
 //! Assigns series to aggregation groups, by the labels of `by` or by all labels except those of `without`.
 
 use crate::{
-    operator::{budget::Charge, column::Column},
+    operator::{
+        budget::Charge,
+        column::{Column, is_metadata},
+    },
     query::QueryError,
 };
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
-use model::{
-    cpu::yield_in_loop,
-    label::{Labels, METRIC_NAME},
-};
+use model::{cpu::yield_in_loop, label::Labels};
 use smallvec::SmallVec;
 use std::hash::{BuildHasher, Hasher};
 
@@ -57,7 +57,7 @@ pub(super) fn group_labels(labels: &Labels, grouping: &[String], without: bool) 
 /// Returns whether the label `name` is part of the grouping key.
 fn is_grouping_label(grouping: &[String], without: bool, name: &str) -> bool {
     let named = grouping.iter().any(|label| label == name);
-    if without { !named && name != METRIC_NAME } else { named }
+    if without { !named && !is_metadata(name) } else { named }
 }
 
 /// Assigns consecutive indexes to groups as series arrive. Builds a group's labels only once, for its first series.
@@ -80,15 +80,6 @@ impl GroupFinder {
             groups: Vec::new(),
             indexes: HashMap::default(),
             hashing: RandomState::default(),
-        }
-    }
-
-    /// Makes a `without` grouping exclude the `__type__` and `__unit__` labels, as it does the metric name.
-    pub(super) fn ignore_metadata(&mut self) {
-        for name in ["__type__", "__unit__"] {
-            if self.without && !self.grouping.iter().any(|known| known == name) {
-                self.grouping.push(name.to_owned());
-            }
         }
     }
 

@@ -5,7 +5,7 @@
 use crate::{
     annotation::{Note, Repair},
     ast::{Function, Span},
-    format::{float_g, quote},
+    format::{float_label, quote},
     function::{bucket, bucket::Bucket, window::Notes},
     lex::parse_float,
     operator::{
@@ -195,7 +195,7 @@ impl Evaluator<'_> {
             .filter(|column| column.cells.floats().next().is_some())
         {
             let bound = column.labels.get(BUCKET_LABEL).unwrap_or("");
-            let Some(upper) = parse_float(bound) else {
+            let Some(upper) = parse_float(bound).filter(|upper| !upper.is_nan()) else {
                 let delayed = self.shared.settings.delayed_name_removal;
                 let metric = if delayed { column.labels.metric_name() } else { "" }.into();
                 self.notes.add(
@@ -247,12 +247,12 @@ impl StepValues {
         }
         match statistic {
             Statistic::Quantile(Scalars::Constant(phi), Some(_)) => {
-                vec![(Some(quantile_text(*phi)), all(&mut self.steps.into_iter()))]
+                vec![(Some(float_label(*phi)), all(&mut self.steps.into_iter()))]
             }
             Statistic::Quantile(phi, Some(_)) => {
                 let mut parts: Vec<(String, Vec<(usize, f64)>)> = Vec::new();
                 for (step, value) in self.steps {
-                    let text = quantile_text(phi.at(step));
+                    let text = float_label(phi.at(step));
                     match parts.iter_mut().find(|(known, _)| *known == text) {
                         Some((_, steps)) => steps.push((step, value)),
                         None => parts.push((text, vec![(step, value)])),
@@ -265,16 +265,6 @@ impl StepValues {
             }
             Statistic::Quantile(_, None) | Statistic::Fraction(..) => vec![(None, all(&mut self.steps.into_iter()))],
         }
-    }
-}
-
-/// Formats a quantile as a label value in OpenMetrics style, always with a decimal point or an exponent.
-fn quantile_text(phi: f64) -> String {
-    let text = float_g(if phi == 0.0 { 0.0 } else { phi });
-    if phi.is_finite() && !text.contains(['.', 'e']) {
-        format!("{text}.0")
-    } else {
-        text
     }
 }
 
@@ -396,7 +386,7 @@ mod tests {
             (1e-7, "1e-07"),
             (f64::NAN, "NaN"),
         ] {
-            assert_eq!(quantile_text(phi), text);
+            assert_eq!(float_label(phi), text);
         }
     }
 }

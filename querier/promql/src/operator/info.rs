@@ -4,20 +4,14 @@ use crate::{
     operator::{
         Evaluator, Scratch,
         budget::Charge,
-        column::{Cells, Column, Matrix, join_same_labels},
+        column::{Cells, Column, Matrix, is_metadata, join_same_labels},
         windowed::Reach,
     },
     plan::{Grid, Info, Shift},
     query::QueryError,
 };
 use hashbrown::{HashMap, HashSet};
-use model::{
-    label::{Labels, METRIC_NAME},
-    matcher::Matcher,
-    sample::is_stale,
-    select::WindowUse,
-    time::Timestamp,
-};
+use model::{label::Labels, matcher::Matcher, sample::is_stale, select::WindowUse, time::Timestamp};
 use std::collections::BTreeMap;
 
 /// The labels that match a series to its info series.
@@ -65,7 +59,7 @@ impl Evaluator<'_> {
         self.matrix(join_same_labels(columns)?)
     }
 
-    /// Reads the info series whose `instance` and `job` labels may match those of a series that `info()` enriches.
+    /// Reads the info series whose `instance` and `job` labels are those of a series that `info()` enriches.
     fn info_series(
         &mut self,
         info: &Info,
@@ -73,27 +67,13 @@ impl Evaluator<'_> {
         is_info: impl Fn(&Labels) -> bool,
         grid: Grid,
     ) -> Result<Vec<InfoSeries>, QueryError> {
-        let mut wanted: [HashSet<String>; 2] = Default::default();
-        for column in base.columns.iter().filter(|column| !is_info(&column.labels)) {
-            for (name, values) in IDENTIFYING.iter().zip(&mut wanted) {
-                if let Some(value) = column.labels.get(name) {
-                    values.insert(value.to_owned());
-                }
-            }
-        }
-        if wanted.iter().all(HashSet::is_empty) {
-            return Ok(Vec::new());
-        }
-        let is_wanted = |labels: &Labels| {
-            IDENTIFYING
-                .iter()
-                .zip(&wanted)
-                .all(|(name, values)| values.is_empty() || values.contains(labels.get(name).unwrap_or("")))
-        };
+        let enriched = base.columns.iter().filter(|column| !is_info(&column.labels));
+        let mut wanted = HashSet::<Labels>::from_iter(enriched.map(|column| identity(&column.labels)));
+        wanted.remove(&Labels::empty());
         let selected = &self.shared.selected[info.selection];
-        let shifts = &info.shifts;
+        let shift = info.shift;
         let found = self.par_map(&selected.series, |shared, series, scratch: &mut Scratch| {
-            if !is_wanted(&series.labels) {
+            if !wanted.contains(&identity(&series.labels)) {
                 return Ok(None);
             }
             let lookback_ms = shared.settings.lookback_ms;
@@ -102,12 +82,12 @@ impl Evaluator<'_> {
                 .charge_working(grid.count * (size_of::<Option<Timestamp>>() + size_of::<usize>()))?;
             let mut times = vec![None; grid.count];
             let mut evaluate = |first: usize, grid: Grid, scratch: &mut Scratch| {
-                times[first..][..grid.count].copy_from_slice(&valid_times(&scratch.buffer, shifts, grid, lookback_ms)?);
+                times[first..][..grid.count].copy_from_slice(&valid_times(&scratch.buffer, shift, grid, lookback_ms)?);
                 Ok(())
             };
             if let Some(samples) = series.samples.windowed() {
                 let reach = Reach {
-                    shifts,
+                    shift,
                     before: lookback_ms,
                     after: 0,
                     usage: WindowUse::Newest,
@@ -131,13 +111,13 @@ impl Evaluator<'_> {
 /// Returns, for each step, the timestamp of an info series' latest sample, unless it is stale or outside the lookback.
 fn valid_times(
     buffer: &model::sample::SampleBuffer,
-    shifts: &[Shift],
+    shift: Shift,
     grid: Grid,
     lookback_ms: i64,
 ) -> Result<Vec<Option<Timestamp>>, QueryError> {
     let mut times = Vec::with_capacity(grid.count);
     for step in 0..grid.count {
-        let at = shifts.iter().fold(grid.at(step), |at, shift| shift.apply(at));
+        let at = shift.apply(grid.at(step));
         let oldest = at.saturating_sub(lookback_ms);
         let float = buffer.timestamps.partition_point(|&time| time <= at).checked_sub(1);
         let float = float.map(|index| (buffer.timestamps[index], is_stale(buffer.values[index]), false));
@@ -252,7 +232,7 @@ fn enriched(base: &Labels, infos: &[&InfoSeries], data: &[Matcher]) -> Result<La
     let mut added: Vec<(&str, &str)> = Vec::new();
     for (name, value) in infos.iter().flat_map(|series| series.labels.iter()) {
         let requested = data.is_empty() || data.iter().any(|matcher| &*matcher.name == name);
-        if name == METRIC_NAME || !requested || base.get(name).is_some() {
+        if is_metadata(name) || !requested || base.get(name).is_some() {
             continue;
         }
         match added.iter().find(|(known, _)| *known == name) {

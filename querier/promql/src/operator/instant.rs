@@ -84,7 +84,7 @@ pub(super) fn series_cells(
             (0, WindowUse::Newest)
         };
         let reach = Reach {
-            shifts: &[instant.shift],
+            shift: instant.shift,
             before,
             after,
             usage,

@@ -164,9 +164,11 @@ impl<'a> Sides<'a> {
         } else {
             (signatures.left, signatures.right)
         };
-        // With `group_right`, Prometheus 3.14 swaps the operands but not the fill values. To match it, `fill_left`
-        // always applies to the "many" side.
-        let (fill_many, fill_one) = (fill_left, fill_right);
+        let (fill_many, fill_one) = if swapped {
+            (fill_right, fill_left)
+        } else {
+            (fill_left, fill_right)
+        };
         many_groups
             .iter()
             .enumerate()

@@ -9,7 +9,7 @@ use crate::{
     },
     operator::{
         Evaluator, Scratch, Selected, Shared,
-        column::{Cell, Cells, Column, Matrix, histogram_samples, same_labelset},
+        column::{Cell, Cells, Column, Matrix, histogram_samples},
         remove_stale,
         scalar::Scalars,
         sweep::{self, Fold, Sweep, SweepSpec},
@@ -50,6 +50,8 @@ pub(super) struct Frame {
     pub(super) extension: Option<Extension>,
     /// The position in the query text that is reported in warnings and infos about this range vector.
     pub(super) span: Span,
+    /// Whether the samples count in the statistics. For a subquery, those that it has read count instead.
+    pub(super) is_counted: bool,
 }
 
 impl Frame {
@@ -100,7 +102,7 @@ impl Item<'_> {
         {
             let (before, after) = frame.margins(shared.settings.lookback_ms);
             let reach = Reach {
-                shifts: &[frame.shift],
+                shift: frame.shift,
                 before: frame.range_ms.saturating_add(before),
                 after,
                 usage,
@@ -213,6 +215,7 @@ pub(super) fn for_each_window(
             range_ms: frame.range_ms,
             params: [0.0; 2],
             use_start_timestamps: false,
+            lookback_ms,
         };
         visit(step, window)?;
     }
@@ -221,27 +224,30 @@ pub(super) fn for_each_window(
 
 /// Counts the queryable and read samples in the windows of one series.
 pub(super) struct SampleCounter {
+    is_counted: bool,
     /// Timestamp of the newest sample counted so far. Only later samples count as read.
     seen: Timestamp,
     queryable: u64,
     read: u64,
 }
 
-impl Default for SampleCounter {
-    fn default() -> Self {
+impl SampleCounter {
+    pub(super) fn new(frame: &Frame) -> Self {
         Self {
+            is_counted: frame.is_counted,
             seen: Timestamp::MIN,
             queryable: 0,
             read: 0,
         }
     }
-}
 
-impl SampleCounter {
     /// Counts the samples of the window at `step` and returns their number.
     pub(super) fn add(&mut self, step: usize, samples: &Samples<'_>, shared: &Shared<'_>) -> Result<usize, QueryError> {
         let count = weight(samples);
         shared.budget.check(count)?;
+        if !self.is_counted {
+            return Ok(count);
+        }
         let newly_read = weight(&samples.after(self.seen)) as u64;
         self.seen = samples.newest().unwrap_or(self.seen);
         self.queryable += count as u64;
@@ -281,6 +287,7 @@ impl<'a> Evaluator<'a> {
                     range_ms,
                     extension,
                     span: node.span,
+                    is_counted: true,
                 };
                 Ok((Source::Selected(&self.shared.selected[selection]), frame))
             }
@@ -292,6 +299,7 @@ impl<'a> Evaluator<'a> {
                     extension: None,
                     // Prometheus reports notes about a subquery's windows at the start of the query.
                     span: Span::default(),
+                    is_counted: false,
                 };
                 Ok((Source::Evaluated(matrix, inner), frame))
             }
@@ -306,11 +314,16 @@ impl<'a> Evaluator<'a> {
             subquery.range_ms,
             subquery.step_ms,
         );
-        let counts = self.shared.counts.for_inner_grid(0);
+        let counts = self.shared.counts.for_inner_grid(inner.count);
         let all = std::mem::replace(&mut self.shared.counts, counts);
         let matrix = self.vector(&subquery.inner, inner);
         let inside = std::mem::replace(&mut self.shared.counts, all);
-        self.shared.counts.add_read(&inside);
+        let until = |at: Timestamp| Grid::range(inner.start, at, inner.step_ms).count.min(inner.count);
+        let windows = (0..grid.count).map(|step| {
+            let end = subquery.shift.apply(grid.at(step));
+            until(end.saturating_sub(subquery.range_ms))..until(end)
+        });
+        self.shared.counts.add_subquery(&inside, inner.count, windows);
         Ok((matrix?, inner))
     }
 
@@ -339,6 +352,17 @@ impl<'a> Evaluator<'a> {
         if function == Function::QuantileOverTime {
             frame.span = call.args[0].span;
         }
+        if let (Function::Integral, [_, strategy]) = (function, &call.args[..]) {
+            let unknown = params[0]
+                .values()
+                .iter()
+                .filter(|value| ![0.0, 1.0, 2.0].contains(*value));
+            unknown
+                .take(1)
+                .for_each(|value| self.notes.add(Note::InvalidStrategy((*value).into()), strategy.span));
+        } else if function == Function::Integral {
+            params.push(Scalars::Constant(2.0));
+        }
         let kernel = kernel(function, frame.extension)?;
         Ok(RangeCall {
             function,
@@ -362,14 +386,7 @@ impl<'a> Evaluator<'a> {
         if call.keeps_name() {
             return self.matrix(columns);
         }
-        // Unlike other functions, range functions fail if dropping the name leaves equal label sets, even if those
-        // series have no step in common.
-        let count = columns.len();
-        let matrix = self.without_names(columns)?;
-        if matrix.columns.len() < count {
-            return Err(same_labelset());
-        }
-        Ok(matrix)
+        self.without_names(columns)
     }
 }
 
@@ -512,7 +529,9 @@ impl RangeCall<'_> {
             _ => scratch.window_cache.sweep(series, spec),
         };
         shared.budget.check(stats.most)?;
-        scratch.count(stats.samples, stats.read);
+        if self.frame.is_counted {
+            scratch.count(stats.samples, stats.read);
+        }
         Ok(cells)
     }
 
@@ -528,7 +547,7 @@ impl RangeCall<'_> {
     ) -> Result<Cells, QueryError> {
         let Scratch { buffer, notes, .. } = scratch;
         let mut cells = Cells::default();
-        let (mut counter, mut unchecked) = (SampleCounter::default(), 0);
+        let (mut counter, mut unchecked) = (SampleCounter::new(&self.frame), 0);
         let mut notes = Notes {
             all: notes,
             metric,
@@ -650,6 +669,7 @@ fn kernel(function: Function, extension: Option<Extension>) -> Result<Kernel, Qu
         (Function::AvgOverTime, _) => over_time::average,
         (Function::CountOverTime, _) => over_time::count,
         (Function::FirstOverTime, _) => over_time::first,
+        (Function::Integral, _) => over_time::integral,
         (Function::LastOverTime, _) => over_time::last,
         (Function::MadOverTime, _) => over_time::median_deviation,
         (Function::MaxOverTime, _) => over_time::max,

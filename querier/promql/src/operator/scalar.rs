@@ -2,7 +2,6 @@
 
 use crate::{
     ast::{BinaryOp, Function},
-    function::math::{greatest, least},
     operator::Evaluator,
     plan::{Binary, Call, Grid},
     query::QueryError,
@@ -61,11 +60,11 @@ impl Evaluator<'_> {
             (Function::Pi, []) => Ok(Scalars::Constant(std::f64::consts::PI)),
             (Function::MinOf, [left, right]) => {
                 let (left, right) = (self.scalar(left, grid)?, self.scalar(right, grid)?);
-                Ok(zip_with(&left, &right, grid, least))
+                Ok(zip_with(&left, &right, grid, f64::min))
             }
             (Function::MaxOf, [left, right]) => {
                 let (left, right) = (self.scalar(left, grid)?, self.scalar(right, grid)?);
-                Ok(zip_with(&left, &right, grid, greatest))
+                Ok(zip_with(&left, &right, grid, f64::max))
             }
             (Function::Scalar, [vector]) => {
                 let matrix = self.vector(vector, grid)?;
@@ -100,6 +99,15 @@ fn scalar_result(op: BinaryOp, left: f64, right: f64) -> f64 {
     }
 }
 
+/// Applies `combine` to two integers from 0 to 2^53 - 1, which floats represent exactly. Returns NaN for other values.
+fn bitwise(left: f64, right: f64, combine: fn(u64, u64) -> u64) -> f64 {
+    let is_exact = |value: f64| (0.0..(1_u64 << 53) as f64).contains(&value) && value.fract() == 0.0;
+    match is_exact(left) && is_exact(right) {
+        true => combine(left as u64, right as u64) as f64,
+        false => f64::NAN,
+    }
+}
+
 /// Applies an arithmetic operator. Returns NaN for other operators.
 #[inline]
 pub(super) fn arithmetic(op: BinaryOp, left: f64, right: f64) -> f64 {
@@ -111,6 +119,9 @@ pub(super) fn arithmetic(op: BinaryOp, left: f64, right: f64) -> f64 {
         BinaryOp::Mod => left % right,
         BinaryOp::Pow => left.powf(right),
         BinaryOp::Atan2 => left.atan2(right),
+        BinaryOp::BitAnd => bitwise(left, right, |left, right| left & right),
+        BinaryOp::BitOr => bitwise(left, right, |left, right| left | right),
+        BinaryOp::BitXor => bitwise(left, right, |left, right| left ^ right),
         BinaryOp::Equal
         | BinaryOp::NotEqual
         | BinaryOp::Less

@@ -2,14 +2,14 @@
 
 use crate::{
     ast::Matching,
-    operator::{PARALLEL_LABELS_CHUNK, PARALLEL_SERIES_PER_ROUND, column::Matrix},
+    operator::{
+        PARALLEL_LABELS_CHUNK, PARALLEL_SERIES_PER_ROUND,
+        column::{Matrix, is_metadata},
+    },
 };
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
-use model::{
-    cpu::yield_in_loop,
-    label::{Labels, METRIC_NAME},
-};
+use model::{cpu::yield_in_loop, label::Labels};
 use rayon::prelude::*;
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 
@@ -27,7 +27,7 @@ pub(super) fn is_matched(matching: &Matching, name: &str) -> bool {
     if matching.on {
         named
     } else {
-        !named && name != METRIC_NAME
+        !named && !is_metadata(name)
     }
 }
 

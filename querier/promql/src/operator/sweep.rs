@@ -578,6 +578,7 @@ mod tests {
                 range_ms,
                 params: [0.0; 2],
                 use_start_timestamps: false,
+                lookback_ms: 0,
             };
             let mut all = Annotations::default();
             let mut notes = Notes {

@@ -17,13 +17,13 @@ use model::{
 const UNCHECKED_SAMPLES_MAX: usize = 1 << 16;
 
 /// The time range of samples that a step reads, relative to the step.
-pub(super) struct Reach<'a> {
-    /// The `offset` and `@` modifiers, applied to the step's time in this order.
-    pub(super) shifts: &'a [Shift],
-    /// How many milliseconds the range extends before the step's time, after `shifts` are applied. This edge is
+pub(super) struct Reach {
+    /// The `offset` and `@` modifiers.
+    pub(super) shift: Shift,
+    /// How many milliseconds the range extends before the step's time, after `shift` is applied. This edge is
     /// exclusive.
     pub(super) before: i64,
-    /// How many milliseconds the range extends after the step's time, once `shifts` are applied. This edge is
+    /// How many milliseconds the range extends after the step's time, after `shift` is applied. This edge is
     /// inclusive.
     pub(super) after: i64,
     pub(super) usage: WindowUse,
@@ -47,14 +47,14 @@ impl Shared<'_> {
     pub(super) fn for_each_run(
         &self,
         (selected, samples): (&Selected, &dyn WindowedSamples),
-        reach: &Reach<'_>,
+        reach: &Reach,
         grid: Grid,
         scratch: &mut Scratch,
         mut evaluate: impl FnMut(usize, Grid, &mut Scratch) -> Result<(), QueryError>,
     ) -> Result<(), QueryError> {
         let reader = samples.open(selected.range)?;
         let window = |step: usize| {
-            let at = reach.shifts.iter().fold(grid.at(step), |at, shift| shift.apply(at));
+            let at = reach.shift.apply(grid.at(step));
             TimeRange::new(
                 at.saturating_sub(reach.before).saturating_add(1),
                 at.saturating_add(reach.after),

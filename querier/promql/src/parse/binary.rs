@@ -37,7 +37,10 @@ impl Parser<'_> {
 
     /// Parses an optional `on (…)` or `ignoring (…)`, followed by an optional `group_left` or `group_right`.
     fn matching(&mut self) -> Parsed<Matching> {
-        let mut matching = Matching::default();
+        let mut matching = Matching {
+            quoting: self.options.quoting,
+            ..Matching::default()
+        };
         matching.on = match self.kind() {
             Kind::Keyword(Keyword::On) => true,
             Kind::Keyword(Keyword::Ignoring) => false,

@@ -129,6 +129,10 @@ impl Checker<'_> {
             return self.error(call, format!("expected type {wanted} in {context}, got {found}"));
         }
         match arg {
+            Expr::Vector(selector) if selector.matchers.is_empty() => self.error(
+                arg.span(),
+                "data label selector must contain at least one label matcher",
+            ),
             Expr::Vector(selector) if selector.name.is_none() => Ok(()),
             _ => self.error(arg.span(), "expected label selectors only, got vector selector instead"),
         }

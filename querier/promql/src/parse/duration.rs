@@ -58,15 +58,10 @@ impl Parser<'_> {
     }
 
     fn finish_duration(&self, parsed: Duration, construct: &str, expected: &str) -> Parsed<DurationExpr> {
-        let mut duration = parsed.map_err(|failure| match failure {
+        parsed.map_err(|failure| match failure {
             DurationFailure::Unexpected => self.unexpected(construct, expected),
             DurationFailure::Error(error) => error,
-        })?;
-        // Drop parentheses that enclose nothing but a literal, because they are redundant.
-        if matches!(duration.kind, DurationKind::Number(_)) {
-            duration.parens = false;
-        }
-        Ok(duration)
+        })
     }
 
     fn check_duration(&self, duration: &DurationExpr) -> Parsed<()> {
@@ -74,9 +69,7 @@ impl Parser<'_> {
             DurationKind::Number(number) if number.value.is_nan() || number.value.abs() > SECONDS_MAX => {
                 Err(self.error(number.span, "duration out of range"))
             }
-            DurationKind::Number(_) => Ok(()),
-            _ if self.options.duration_expressions => Ok(()),
-            _ => Err(self.error(duration.span, "experimental duration expression is not enabled")),
+            _ => Ok(()),
         }
     }
 
@@ -175,12 +168,7 @@ impl Parser<'_> {
         }
         let mut inner = self.duration(0, operators)?;
         self.duration_token(Kind::RightParen)?;
-        // Keep the parentheses unless they enclose a non-negative literal. A negative literal needs them, as in
-        // `(-5m)^2`.
-        inner.parens = match &inner.kind {
-            DurationKind::Number(number) => number.value.is_sign_negative(),
-            _ => true,
-        };
+        inner.parens = true;
         Ok(inner)
     }
 
@@ -216,7 +204,7 @@ impl Parser<'_> {
 fn signed(negative: bool, operand: DurationExpr, sign: Span) -> DurationExpr {
     let span = sign.to(operand.span);
     match operand.kind {
-        DurationKind::Number(number) => {
+        DurationKind::Number(number) if !operand.parens => {
             let value = if negative { -number.value } else { number.value };
             DurationExpr::number(Number { span, value, ..number })
         }

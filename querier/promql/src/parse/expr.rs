@@ -220,6 +220,7 @@ impl Parser<'_> {
             param,
             grouping,
             without,
+            quoting: self.options.quoting,
         };
         Ok(Node {
             expr: Expr::Aggregate(Box::new(aggregate)),
@@ -285,7 +286,8 @@ impl Parser<'_> {
             | Kind::MetricIdentifier
             | Kind::Aggregate(_)
             | Kind::Keyword(_)
-            | Kind::Op(BinaryOp::And | BinaryOp::Or | BinaryOp::Unless | BinaryOp::Atan2) => {
+            | Kind::Op(BinaryOp::And | BinaryOp::Or | BinaryOp::Unless | BinaryOp::Atan2)
+            | Kind::Op(BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor) => {
                 self.advance();
                 Ok(self.text_of(token.span).to_owned())
             }

@@ -15,7 +15,7 @@ impl Parser<'_> {
     pub(super) fn at_selector(&self) -> bool {
         match self.kind() {
             Kind::LeftBrace | Kind::Identifier | Kind::MetricIdentifier | Kind::Aggregate(_) => true,
-            Kind::Op(op) => op.is_set(),
+            Kind::Op(op) => op.is_set() || op.is_bitwise(),
             Kind::Keyword(keyword) => !matches!(
                 keyword,
                 Keyword::Bool | Keyword::On | Keyword::Ignoring | Keyword::GroupLeft | Keyword::GroupRight
@@ -57,6 +57,7 @@ impl Parser<'_> {
             matchers,
             shift: Shift::default(),
             extension: None,
+            quoting: self.options.quoting,
         })
     }
 
@@ -287,9 +288,6 @@ impl Parser<'_> {
     fn extension(&mut self, mut node: Node, extension: Extension) -> Parsed<Node> {
         let span = node.expr.span();
         let word = extension.as_str();
-        if !self.options.extended_range_selectors {
-            return Err(self.error(span, format!("{word} modifier is experimental and not enabled")));
-        }
         let slot = match &mut node.expr {
             Expr::Vector(selector) => &mut selector.extension,
             Expr::Matrix(matrix) => &mut matrix.selector.extension,

@@ -236,10 +236,6 @@ fn value_type_is_inferred_from_subexpressions() {
 
 #[test]
 fn experimental_syntax_is_rejected_unless_enabled() {
-    let on = ParserOptions {
-        duration_expressions: false,
-        ..ParserOptions::default()
-    };
     for (text, expected) in [
         ("info(x)", "1:1: parse error: function \"info\" is not enabled"),
         (
@@ -248,21 +244,13 @@ fn experimental_syntax_is_rejected_unless_enabled() {
              --enable-feature=promql-experimental-functions",
         ),
         (
-            "x anchored",
-            "1:1: parse error: anchored modifier is experimental and not enabled",
-        ),
-        (
             "a + fill(1) b",
             "1:5: parse error: binary operator fill modifiers are experimental and not enabled",
         ),
-        (
-            "x[1m+1m]",
-            "1:3: parse error: experimental duration expression is not enabled",
-        ),
     ] {
-        assert_eq!(parse(text, on).unwrap_err().to_string(), expected);
+        assert_eq!(parse(text, ParserOptions::default()).unwrap_err().to_string(), expected);
     }
-    assert!(parse("x[1m+1m]", ParserOptions::default()).is_ok());
+    assert!(parse("rate(x[1m+1m] anchored) bitor y smoothed", ParserOptions::default()).is_ok());
 }
 
 #[test]

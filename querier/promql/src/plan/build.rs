@@ -391,8 +391,16 @@ impl Builder {
             names.push(looks_like_info.map_err(|error| QueryError::Internal(error.to_string()))?);
         }
         let built = self.build(base, context)?;
-        let shifts = self.shifts_to_selector(base)?;
-        let span = shifts.iter().fold(context.span, |span, shift| shift.apply_span(span));
+        // If the parts of the input are from different times, the info series are those of the evaluation time.
+        let mut shifts = Vec::new();
+        self.collect_shifts(base, Shift::default(), &mut shifts)?;
+        shifts.dedup();
+        let shift = if let [only] = shifts[..] {
+            only
+        } else {
+            Shift::default()
+        };
+        let span = shift.apply_span(context.span);
         let range = TimeRange::new(
             span.first.saturating_sub(self.options.lookback_ms).saturating_add(1),
             span.last,
@@ -401,13 +409,13 @@ impl Builder {
         (context.hints.function, context.hints.reading) = (Function::Info.as_str().to_owned(), Reading::Values);
         let info_matchers: Vec<_> = names.iter().chain(&data).cloned().collect();
         let selection = self.select(&info_matchers, range, &context);
-        let invariant = built.invariant;
+        let invariant = built.invariant && shift.at.is_some();
         let base = built.into_node(invariant);
         Ok((
             Kind::Info(Box::new(Info {
                 base,
                 selection,
-                shifts,
+                shift,
                 names,
                 data,
             })),
@@ -415,22 +423,26 @@ impl Builder {
         ))
     }
 
-    /// Returns the time shifts on the path from `expr` down to its first selector.
-    fn shifts_to_selector(&self, expr: &Expr) -> Result<Vec<Shift>, QueryError> {
-        let own = match expr {
-            Expr::Vector(selector) => return Ok(vec![self.shift(&selector.shift)?]),
-            Expr::Matrix(matrix) => return Ok(vec![self.shift(&matrix.selector.shift)?]),
-            Expr::Subquery(subquery) => Some(self.shift(&subquery.shift)?),
-            _ => None,
-        };
-        for child in expr.children() {
-            let mut found = self.shifts_to_selector(child)?;
-            if !found.is_empty() {
-                found.splice(0..0, own);
-                return Ok(found);
+    /// Adds to `shifts` the time of each source of the series of `expr`, which subqueries have shifted by `outer`.
+    fn collect_shifts(&self, expr: &Expr, mut outer: Shift, shifts: &mut Vec<Shift>) -> Result<(), QueryError> {
+        match expr {
+            _ if !matches!(expr.value_type(), ValueType::Vector | ValueType::Matrix) => return Ok(()),
+            Expr::Call(call) if call.function == Function::Info => {
+                return self.collect_shifts(&call.args[0], outer, shifts);
+            }
+            Expr::Vector(selector) => shifts.push(outer.then(self.shift(&selector.shift)?)),
+            Expr::Matrix(matrix) => shifts.push(outer.then(self.shift(&matrix.selector.shift)?)),
+            _ => {
+                if let Expr::Subquery(subquery) = expr {
+                    outer = outer.then(self.shift(&subquery.shift)?);
+                }
+                let known = shifts.len();
+                (expr.children()).try_for_each(|child| self.collect_shifts(child, outer, shifts))?;
+                // Without a selector, as in `vector(1)`, the series are from the evaluation time.
+                shifts.extend((shifts.len() == known).then(Shift::default));
             }
         }
-        Ok(Vec::new())
+        Ok(())
     }
 
     fn aggregate(&mut self, aggregate: &ast::Aggregate, context: &Context) -> Result<(Kind, bool), QueryError> {

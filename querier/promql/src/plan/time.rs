@@ -79,6 +79,20 @@ impl Shift {
         self.at.unwrap_or(at).saturating_sub(self.offset_ms)
     }
 
+    /// Returns the shift that applies this one and then `inner`. Shifts with the same effect are returned as equal.
+    pub(crate) fn then(self, inner: Self) -> Self {
+        match self.at.or(inner.at) {
+            Some(at) => Self {
+                at: Some(inner.apply(self.apply(at))),
+                offset_ms: 0,
+            },
+            None => Self {
+                at: None,
+                offset_ms: self.offset_ms.saturating_add(inner.offset_ms),
+            },
+        }
+    }
+
     /// Shifts both ends of `span`.
     pub(crate) fn apply_span(&self, span: Span) -> Span {
         Span {

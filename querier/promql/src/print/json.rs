@@ -147,7 +147,11 @@ fn duration_expr(duration: Option<&DurationExpr>) -> Value {
 fn duration_tree(duration: &DurationExpr) -> Value {
     let (op, left, right) = match &duration.kind {
         DurationKind::Number(number) => {
-            return json!({ "type": "numberLiteral", "val": float_f(number.value), "duration": number.duration });
+            let literal = json!({ "type": "numberLiteral", "val": float_f(number.value), "duration": number.duration });
+            return match duration.parens {
+                true => json!({ "type": "durationExpr", "op": "+", "lhs": null, "rhs": literal, "wrapped": true }),
+                false => literal,
+            };
         }
         DurationKind::Sign(false, operand) => return duration_tree(operand),
         DurationKind::Sign(true, operand) => ("-", None, Some(operand)),

@@ -1,7 +1,7 @@
 //! Multi-line formatting, as returned by `/api/v1/format_query`. An expression that fits stays on one line; a longer
 //! one is split and its children are indented.
 
-use super::{aggregate_head, binary_modifiers, ordered_argument, subquery_suffix};
+use super::{aggregate_head, binary_modifiers, has_signed_base, ordered_argument, subquery_suffix};
 use crate::ast::Expr;
 use std::fmt::{self, Display, Write};
 
@@ -63,7 +63,12 @@ fn write_multiline(expr: &Expr, level: usize, out: &mut String) -> fmt::Result {
         Expr::Binary(node) => {
             // Remove the indentation: the left operand writes its own, one level deeper.
             out.truncate(out.len() - level * INDENT.len());
-            write_pretty(&node.left, level + 1, out)?;
+            if has_signed_base(node) {
+                indent(level + 1, out);
+                write!(out, "({})", node.left)?;
+            } else {
+                write_pretty(&node.left, level + 1, out)?;
+            }
             out.push('\n');
             indent(level, out);
             out.push_str(node.op.as_str());

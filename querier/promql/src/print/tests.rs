@@ -1,7 +1,7 @@
 //! Tests of the one-line, multi-line and JSON printers.
 
 use super::{json as describe, pretty};
-use crate::ast::ParserOptions;
+use crate::ast::{ParserOptions, Quoting};
 use crate::parse::parse;
 use serde_json::json;
 
@@ -60,6 +60,13 @@ fn queries_print_in_canonical_form() {
         (
             "label_replace(x, 'a', \"\\xff\", `b\n`, \"\")",
             "label_replace(x, \"a\", \"\\xff\", \"b\\n\", \"\")",
+        ),
+        ("inf^2", "(+Inf) ^ 2"),
+        ("x[(1s1ms)] offset -(300)", "x[(1s1ms)] offset -(300)"),
+        ("a BITAND on(bitor) bitxor", "a bitand on (bitor) bitxor"),
+        (
+            "sum by (größe) (a.b{c.d='e'})",
+            "sum by (\"größe\") ({\"c.d\"=\"e\",__name__=\"a.b\"})",
         ),
         ("STEP() + start()", "step() + start()"),
         ("info(x, {a=\"b\"})", "info(x, {a=\"b\"})"),
@@ -154,4 +161,14 @@ fn matchers_keep_their_order_where_it_decides_the_labels_of_absent() {
     }
     assert_eq!(printed(r#"absent(m{b="x",a="z"})"#), r#"absent(m{a="z",b="x"})"#);
     assert_eq!(printed(r#"m{b="x",b!="y"}"#), r#"m{b!="y",b="x"}"#);
+}
+
+#[test]
+fn minimal_quoting_leaves_dots_and_letters_unquoted() {
+    let text = r#"sum by (größe, "a-b") (a.b{".c"="e",c.d="e"}) + on (x.y) group_left (é) {__name__="a.b"}"#;
+    let options = ParserOptions {
+        quoting: Quoting::Minimal,
+        ..ParserOptions::ALL
+    };
+    assert_eq!(parse(text, options).unwrap().to_string(), text);
 }

@@ -312,7 +312,7 @@ fn condition_text(condition: &TextMatch) -> String {
     }
 }
 
-/// Strips the position and statistics from an annotation, as the script runner of Prometheus 3.14 does.
+/// Strips the position and statistics from an annotation, which an expectation may leave out.
 fn without_details(text: &str) -> &str {
     let text = without_position(text);
     let details = if text.ends_with(" occurrences)") {

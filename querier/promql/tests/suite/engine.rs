@@ -39,6 +39,7 @@ fn query(text: &str, times: Times) -> Query {
         times,
         lookback_ms: None,
         samples_max: None,
+        use_start_timestamps: None,
         stats_by_step: false,
     }
 }
@@ -221,6 +222,7 @@ fn query_fails_when_it_holds_more_samples_than_the_limit() {
     let limited = |text: &str, samples_max: usize| {
         let query = Query {
             samples_max: Some(samples_max),
+            use_start_timestamps: None,
             stats_by_step: false,
             ..query(text, times)
         };

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 pub(crate) fn scripts() -> Vec<(String, String)> {
     let sibling = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../shared");
     let root = std::env::var_os("NARTHEX_SHARED").map_or(sibling, PathBuf::from);
-    let directory = root.join("promqltest/dev");
+    let directory = root.join("promqltest/3.17");
     let entries = std::fs::read_dir(&directory).expect("NARTHEX_SHARED has the scripts");
     let mut scripts: Vec<(String, String)> = entries
         .filter_map(|entry| {

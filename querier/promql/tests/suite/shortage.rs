@@ -14,6 +14,7 @@ fn exhausted_regex_memory_is_a_retryable_error() {
         times: Times::Instant(0),
         lookback_ms: None,
         samples_max: None,
+        use_start_timestamps: None,
         stats_by_step: false,
     };
     // Use up the regex memory budget with 16 regexes. Each is charged 32 MiB because of its length, but actually uses

@@ -9,13 +9,19 @@ use super::{
 const SEARCH: Parameter = repeated(parameter(
     "search[]",
     Kind::Text,
-    "Search terms; a name matches if it contains any of them. Without it, all names match.",
+    "Search terms; a name must match one of them. Without it, all names match.",
     "job",
 ));
+const SEARCH_EXPR: Parameter = parameter(
+    "search_expr",
+    Kind::Text,
+    "Search terms combined with NOT, AND, OR and parentheses, instead of search[].",
+    "",
+);
 const FUZZ_THRESHOLD: Parameter = parameter(
     "fuzz_threshold",
     Kind::Integer,
-    "Similarity from 0 to 100 at which a name also matches. Without it, only substrings match.",
+    "Minimum similarity from 0 to 100. With jarowinkler, 0 allows only substrings.",
     "80",
 );
 const FUZZ_ALG: Parameter = parameter(
@@ -57,13 +63,14 @@ const LIMIT: Parameter = parameter(
 const BATCH_SIZE: Parameter = parameter(
     "batch_size",
     Kind::Integer,
-    "Results per line, 100 by default and at most 10000.",
+    "Results per line, 100 by default and at most 1000.",
     "10",
 );
 
 /// How names are matched and ranked.
 const MATCHING: &[Parameter] = &[
     SEARCH,
+    SEARCH_EXPR,
     FUZZ_THRESHOLD,
     FUZZ_ALG,
     CASE_SENSITIVE,
@@ -78,8 +85,8 @@ pub(super) const METRIC_NAMES: Call = Call {
     path: "/api/v1/search/metric_names",
     verbs: &[Get, Post],
     tag: "search",
-    about: "Searches metric names. Experimental, as in Prometheus; needs --enable-feature=search-api. Each line of \
-         the response is JSON: batches of results, then the status and whether there are more.",
+    about: "Searches metric names, by default of the last hour. Experimental, as in Prometheus; needs --enable-feature=search-api. Each line of \
+         the response is JSON: batches of results, then the status, their number and whether there are more.",
     body: BodyKind::Form,
     parameters: &[
         MATCHING,

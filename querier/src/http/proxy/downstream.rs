@@ -32,7 +32,8 @@ const IDENTIFYING: [&str; 5] = [
 const TRACING: [&str; 2] = ["traceparent", "tracestate"];
 
 /// Request headers that describe the body or the client. The downstream server's result may still depend on them.
-const DESCRIPTIVE: [&str; 13] = [
+const DESCRIPTIVE: [&str; 14] = [
+    crate::http::params::START_TIMESTAMPS_HEADER,
     crate::raw_only::OMITTED_HEADER,
     "accept",
     "cache-control",

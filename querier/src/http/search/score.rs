@@ -1,201 +1,127 @@
 //! Scores how well a name matches the search terms.
 
-/// The number of bytes of a name used for fuzzy matching, which is quadratic. Substring matching uses the whole name.
+use super::expression::Expression;
+
+/// The number of bytes of a name used for the Jaro-Winkler similarity, whose cost is quadratic.
 const COMPARED_BYTES_MAX: usize = 256;
 
 /// The most start positions tried for a subsequence.
-const BEGINNINGS_MAX: usize = 8;
+const BEGINNINGS_MAX: usize = 64;
 
-/// The maximum score penalties for text before and after the match. An equal name ranks first, then names that start
-/// with the term.
-const BEFORE_PENALTY: f64 = 0.2;
-const AFTER_PENALTY: f64 = 0.1;
-
-/// The search terms and how closely a name must match one of them.
+/// What is searched for, and how closely a name must match a term.
 pub(super) struct SearchTerms {
-    texts: Vec<String>,
-    case_sensitive: bool,
-    /// The fuzzy matching options; `None` if only substring matches count.
-    fuzzy: Option<Fuzzy>,
-}
-
-/// The options of fuzzy matching.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Fuzzy {
+    /// `None` if every name matches. It is in lower case unless `case_sensitive` is set.
+    pub(super) expression: Option<Expression>,
+    pub(super) case_sensitive: bool,
     pub(super) algorithm: Algorithm,
-    /// The minimum score, from 0 to 1.
+    /// The minimum score of a fuzzy match, from 0 to 1.
     pub(super) score_min: f64,
 }
 
-/// The similarity measure.
+/// The similarity measure. With either, a name that starts with the term has the score 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Algorithm {
     /// The name contains the term's characters in order; fewer runs score higher.
     Subsequence,
-    /// Jaro-Winkler similarity, which tolerates a few changed or transposed characters and favours a common prefix.
+    /// The name contains the term or, with a minimum score, differs from it in a few characters.
     JaroWinkler,
 }
 
 impl SearchTerms {
-    /// Creates the search. Empty terms are ignored.
-    pub(super) fn new<'a>(texts: impl Iterator<Item = &'a str>, case_sensitive: bool, fuzzy: Option<Fuzzy>) -> Self {
-        let texts = texts.filter(|text| !text.is_empty()).map(|text| match case_sensitive {
-            true => text.to_owned(),
-            false => text.to_lowercase(),
-        });
-        Self {
-            texts: texts.collect(),
-            case_sensitive,
-            fuzzy,
-        }
-    }
-
-    /// Returns the number of search terms.
-    pub(super) fn texts(&self) -> usize {
-        self.texts.len()
-    }
-
-    /// Returns whether there are no terms, so that every name matches equally.
-    pub(super) fn is_everything(&self) -> bool {
-        self.texts.is_empty()
-    }
-
     /// Returns the score of `name`, from 0 to 1; `None` if it does not match.
     pub(super) fn score(&self, name: &str) -> Option<f64> {
-        if self.is_everything() {
+        let Some(expression) = &self.expression else {
             return Some(1.0);
-        }
-        let lower;
-        let name = if self.case_sensitive {
-            name
-        } else {
-            lower = name.to_lowercase();
-            &lower
         };
-        let scores = self.texts.iter().filter_map(|text| self.score_of(text, name));
-        scores.reduce(f64::max)
+        let lower = (!self.case_sensitive).then(|| name.to_lowercase());
+        let name = lower.as_deref().unwrap_or(name);
+        expression.score(name, &|term| self.score_of(term, name))
     }
 
-    fn score_of(&self, text: &str, name: &str) -> Option<f64> {
-        if let Some(at) = name.find(text) {
-            return Some(position_score(at, at + text.len(), name));
-        }
-        let fuzzy = self.fuzzy?;
-        let name = &name[..name.floor_char_boundary(COMPARED_BYTES_MAX)];
-        let score = match fuzzy.algorithm {
-            Algorithm::Subsequence => subsequence(text, name),
-            Algorithm::JaroWinkler => strsim::jaro_winkler(text, name),
+    fn score_of(&self, term: &str, name: &str) -> Option<f64> {
+        let length = |text: &str| text.chars().count() as f64;
+        let score = match (self.algorithm, name.find(term)) {
+            (_, Some(0)) => 1.0,
+            (Algorithm::Subsequence, _) => subsequence(term, name)?,
+            (Algorithm::JaroWinkler, Some(at)) => {
+                return Some(1.0 - 0.9 * length(&name[..at]) / (length(name) - length(term)));
+            }
+            (Algorithm::JaroWinkler, None) if self.score_min == 0.0 => return None,
+            (Algorithm::JaroWinkler, None) => {
+                let jaro = strsim::jaro(term, &name[..name.floor_char_boundary(COMPARED_BYTES_MAX)]);
+                let prefix = term.chars().zip(name.chars()).take(4).take_while(|(a, b)| a == b);
+                jaro + 0.1 * prefix.count() as f64 * (1.0 - jaro)
+            }
         };
-        (score > 0.0 && score >= fuzzy.score_min).then_some(score)
+        (score > 0.0 && score >= self.score_min).then_some(score)
     }
 }
 
-/// Scores a match from `start` to `end` by its position in `name`.
-fn position_score(start: usize, end: usize, name: &str) -> f64 {
-    let part = |bytes: usize| bytes as f64 / name.len() as f64;
-    1.0 - BEFORE_PENALTY * part(start) - AFTER_PENALTY * part(name.len() - end)
-}
-
-/// Returns the best score of `text` as a subsequence of `name`; 0 if it is not one.
-fn subsequence(text: &str, name: &str) -> f64 {
-    let first = text.chars().next().unwrap_or_default();
-    let beginnings = name.match_indices(first).take(BEGINNINGS_MAX);
+/// Returns the best score of `term` as a subsequence of `name`, which is below that of a prefix.
+///
+/// Each run of adjacent characters earns the square of its length. Each skipped character costs its share of the name,
+/// and half of that after the last run.
+fn subsequence(term: &str, name: &str) -> Option<f64> {
+    let beginnings = name.match_indices(term.chars().next()?).take(BEGINNINGS_MAX);
     let scores = beginnings.map_while(|(start, _)| {
-        let (end, unity) = pieces(text, &name[start..])?;
-        Some(unity * position_score(start, start + end, name))
+        let (mut wanted, mut run, mut squares) = (term.chars().peekable(), 0.0, 0.0);
+        let (last, _) = name[start..].char_indices().find(|(_, letter)| {
+            run = if wanted.next_if_eq(letter).is_some() {
+                run + 1.0
+            } else {
+                0.0
+            };
+            squares += f64::max(2.0 * run - 1.0, 0.0);
+            wanted.peek().is_none()
+        })?;
+        let [all, matched, rest] = [name, term, &name[start + last..]].map(|text| text.chars().count() as f64);
+        let skipped = all - matched - (rest - 1.0) / 2.0;
+        Some((squares - skipped / all) / (matched * matched) * 0.999)
     });
-    scores.fold(0.0, f64::max)
-}
-
-/// Matches `text` greedily as a subsequence of `name`. Returns the end of the match and its contiguity, which is 1 for
-/// a single run and less for more. `None` if it does not match, in which case no later start does either.
-fn pieces(text: &str, name: &str) -> Option<(usize, f64)> {
-    let mut wanted = text.chars().peekable();
-    let (mut letters, mut piece, mut squares) = (0, 0, 0);
-    for (at, letter) in name.char_indices() {
-        if wanted.next_if_eq(&letter).is_none() {
-            squares += piece * piece;
-            piece = 0;
-            continue;
-        }
-        letters += 1;
-        piece += 1;
-        if wanted.peek().is_none() {
-            squares += piece * piece;
-            return Some((
-                at + letter.len_utf8(),
-                f64::from(squares) / f64::from(letters * letters),
-            ));
-        }
-    }
-    None
+    scores.reduce(f64::max)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn terms(texts: &[&str], case_sensitive: bool, fuzzy: Option<(Algorithm, f64)>) -> SearchTerms {
-        let fuzzy = fuzzy.map(|(algorithm, score_min)| Fuzzy { algorithm, score_min });
-        SearchTerms::new(texts.iter().copied(), case_sensitive, fuzzy)
-    }
-
-    /// Returns the matching `names`, best first.
-    fn found<'a>(terms: &SearchTerms, names: &[&'a str]) -> Vec<&'a str> {
-        let scored = names.iter().filter_map(|name| Some((terms.score(name)?, *name)));
-        let mut scored: Vec<(f64, &str)> = scored.collect();
-        assert!(
-            scored.iter().all(|(score, _)| (0.0..=1.0).contains(score)),
-            "{scored:?}"
-        );
-        scored.sort_by(|a, b| b.0.total_cmp(&a.0));
-        scored.into_iter().map(|(_, name)| name).collect()
+    fn score(term: &str, (algorithm, score_min): (Algorithm, f64), name: &str) -> Option<f64> {
+        let expression = Some(Expression::Has(term.to_owned()));
+        let terms = SearchTerms {
+            expression,
+            case_sensitive: false,
+            algorithm,
+            score_min,
+        };
+        terms.score(name)
     }
 
     #[test]
-    fn exact_match_ranks_before_prefix_and_substring_matches() {
-        let names = ["node_cpu", "cpu_seconds", "cpu", "memory", "CPU"];
+    fn prefixes_rank_before_substrings_and_scattered_matches() {
+        let of = |name| score("cpu", (Algorithm::Subsequence, 0.0), name);
         assert_eq!(
-            found(&terms(&["cpu"], true, None), &names),
-            ["cpu", "cpu_seconds", "node_cpu"]
+            [of("CPU"), of("cpu_seconds"), of("memory")],
+            [Some(1.0), Some(1.0), None]
         );
-        assert_eq!(terms(&["cpu"], true, None).score("cpu"), Some(1.0));
-        assert_eq!(found(&terms(&["mem", "PU"], true, None), &names), ["memory", "CPU"]);
-        assert_eq!(found(&terms(&["Cpu"], false, None), &["memory", "CPU"]), ["CPU"]);
+        assert_eq!(of("node_cpu"), Some((9.0 - 5.0 / 8.0) / 9.0 * 0.999));
+        assert_eq!(of("c_pu__"), Some((5.0 - 2.0 / 6.0) / 9.0 * 0.999));
+        assert_eq!(score("cpu", (Algorithm::Subsequence, 0.6), "c_pu__"), None);
     }
 
     #[test]
-    fn no_search_terms_match_every_name() {
-        assert!(terms(&["", ""], true, None).is_everything());
-        assert_eq!(terms(&[], true, None).score("up"), Some(1.0));
-    }
-
-    #[test]
-    fn subsequence_in_fewer_runs_scores_higher() {
-        let names = ["http_requests_total", "h_t_t_p_r_e_q", "request_http", "hot_httpreq"];
-        let all = terms(&["htpreq"], true, Some((Algorithm::Subsequence, 0.0)));
-        assert_eq!(
-            found(&all, &names),
-            ["hot_httpreq", "http_requests_total", "h_t_t_p_r_e_q"]
-        );
-        let strict = terms(&["htpreq"], true, Some((Algorithm::Subsequence, 0.3)));
-        assert_eq!(found(&strict, &names), ["hot_httpreq", "http_requests_total"]);
-    }
-
-    #[test]
-    fn jaro_winkler_tolerates_typos() {
-        let names = ["process_cpu_seconds", "go_goroutines", "node_load1"];
-        let strict = terms(&["proces_cpu_secnods"], true, Some((Algorithm::JaroWinkler, 0.9)));
-        assert_eq!(found(&strict, &names), ["process_cpu_seconds"]);
+    fn jaro_winkler_tolerates_typos_only_with_a_minimum_score() {
+        let of = |score_min, name| score("proces_cpu_secnods", (Algorithm::JaroWinkler, score_min), name);
+        assert!(of(0.9, "process_cpu_seconds").is_some());
+        assert_eq!([of(0.9, "go_goroutines"), of(0.0, "process_cpu_seconds")], [None; 2]);
+        assert_eq!(of(0.9, "a_proces_cpu_secnods_b"), Some(0.55));
     }
 
     #[test]
     fn unicode_and_long_names_get_valid_scores() {
         let long = "ü".repeat(COMPARED_BYTES_MAX);
         for algorithm in [Algorithm::Subsequence, Algorithm::JaroWinkler] {
-            let terms = terms(&["üöü", "日本"], false, Some((algorithm, 0.0)));
             for name in ["", "ü", "ÜxÖxÜ", "日-本", "😀", &long, &format!("a{long}")] {
-                let score = terms.score(name).unwrap_or_default();
+                let score = score("üöü", (algorithm, 0.01), name).unwrap_or_default();
                 assert!((0.0..=1.0).contains(&score), "{name}: {score}");
             }
         }

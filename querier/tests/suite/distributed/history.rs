@@ -87,6 +87,7 @@ async fn check(cluster: &Cluster, query: Query, reading: &ReadOptions) {
     });
     let run = async |is_pushed: bool| {
         let query = Query {
+            use_start_timestamps: None,
             stats_by_step: !is_pushed,
             ..query.clone()
         };

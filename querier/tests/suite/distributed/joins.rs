@@ -40,6 +40,7 @@ async fn start(more: Data) -> Cluster {
 async fn agrees(cluster: &Cluster, text: &str) -> bool {
     let run = async |is_pushed: bool| {
         let query = Query {
+            use_start_timestamps: None,
             stats_by_step: !is_pushed,
             ..graph(text)
         };

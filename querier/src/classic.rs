@@ -1,0 +1,159 @@
+//! Serves selectors of classic histograms, such as `x_bucket`, also from the native histograms `x` with custom buckets.
+//!
+//! The conversion lies below deduplication and the choice of an aggregate. A histogram that has changed its form is
+//! therefore one series from there on, on each HA replica and at each resolution.
+
+mod convert;
+
+use crate::merge::selectors::list_names;
+use convert::{BUCKET_LABEL, Converter, Part};
+use model::{
+    env::Spawn,
+    error::Warning,
+    label::{Labels, METRIC_NAME},
+    matcher::{MatchOp, Matcher},
+    quota::{self, Hold},
+    select::{
+        LabelList, LabelQuery, Layer, PushDown, ReadySet, Samples, Select, SelectError, SelectRequest, SelectResult,
+        Series, SeriesSet, SetLayer,
+    },
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Estimated memory of a series apart from its label text and chunks.
+const SERIES_BYTES: usize = 200;
+
+/// A source whose native histograms also appear as classic ones.
+pub(crate) struct AsClassic {
+    pub(crate) inner: Arc<dyn Select>,
+    pub(crate) spawn: Arc<dyn Spawn>,
+    /// Told the selector of the native histograms that a read has converted.
+    pub(crate) on_use: OnUse,
+}
+
+pub(crate) type OnUse = Box<dyn Fn(&Vec<Matcher>) + Send + Sync>;
+
+/// Returns the selector of the native histograms that `matchers` may mean, and their converter.
+fn native_selector(matchers: &[Matcher]) -> Option<(Vec<Matcher>, Converter)> {
+    let on = |name: &'static str| matchers.iter().filter(move |matcher| &*matcher.name == name);
+    let [name] = Vec::from_iter(on(METRIC_NAME))[..] else {
+        return None;
+    };
+    let (base, part) = Part::of(&name.value).filter(|_| name.op == MatchOp::Equal)?;
+    let bounds = Vec::from_iter(on(BUCKET_LABEL).cloned());
+    if part != Part::Bucket && !bounds.iter().all(Matcher::matches_empty) {
+        return None;
+    }
+    let others = matchers
+        .iter()
+        .filter(|matcher| ![METRIC_NAME, BUCKET_LABEL].contains(&&*matcher.name));
+    let own = [Matcher::equal(METRIC_NAME, base), Matcher::equal(BUCKET_LABEL, "")];
+    let name = name.value.to_string();
+    Some((others.cloned().chain(own).collect(), Converter { name, part, bounds }))
+}
+
+impl AsClassic {
+    async fn offload<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> SelectResult<T> + Send + 'static,
+    ) -> SelectResult<T> {
+        let done = quota::offload(&*self.spawn, "convert", work).await;
+        done.ok_or_else(|| SelectError::unavailable("the conversion of native histograms panicked"))?
+    }
+}
+
+impl Layer for AsClassic {
+    const PERMITS_PUSH_DOWN: bool = true;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.inner.clone())
+    }
+
+    async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
+        let Some((matchers, converter)) = native_selector(&request.matchers) else {
+            return self.inner.select(request).await;
+        };
+        // The two forms are joined by all their labels, and the newest sample of one may be a stale marker.
+        let mut whole = request.clone();
+        (whole.hints.labels, whole.hints.newest_only, whole.limit) = (None, false, 0);
+        whole.margin.iter_mut().for_each(|margin| margin.newest_only = false);
+        let native = SelectRequest {
+            matchers: matchers.clone(),
+            ..whole.clone()
+        };
+        let (range, converter) = (request.range, Arc::new(converter));
+        let (mut all, mut hold) = (BTreeMap::<Labels, Box<dyn Samples>>::new(), Hold::current());
+        let mut set = self.inner.select(native).await?;
+        while let Some(batch) = set.next().await {
+            for series in batch? {
+                let converter = converter.clone();
+                let converted = self.offload(move || converter.convert(&series, range)).await?;
+                hold.grow(converted.iter().map(bytes).sum())?;
+                all.extend(converted.into_iter().map(|series| (series.labels, series.samples)));
+            }
+        }
+        let mut warnings = set.warnings();
+        if all.is_empty() {
+            return Ok(Warned(warnings).around(self.inner.select(request).await?));
+        }
+        (self.on_use)(&matchers);
+        set = self.inner.select(whole).await?;
+        while let Some(batch) = set.next().await {
+            for Series { labels, mut samples } in batch? {
+                if let Some(converted) = all.remove(&labels) {
+                    samples = self
+                        .offload(move || convert::join(&*samples, &*converted, range))
+                        .await?;
+                }
+                hold.grow(SERIES_BYTES + labels.text_len() + samples.held_bytes())?;
+                all.insert(labels, samples);
+            }
+        }
+        warnings.extend(set.warnings());
+        let series = all.into_iter().map(|(labels, samples)| Series { labels, samples });
+        Ok(Box::new(ReadySet::new(series.collect(), warnings)))
+    }
+
+    /// Other processes know nothing of the conversion, so they get the work only if there is nothing to convert.
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+        if let Some((matchers, _)) = native_selector(&request.matchers) {
+            let names = self
+                .inner
+                .label_values(METRIC_NAME.to_owned(), matchers, request.needed(), 1);
+            if names.await? != LabelList::default() {
+                return Ok(None);
+            }
+        }
+        self.inner.select_distributed(request, work).await
+    }
+
+    /// Deduplication asks for the values of replica labels, which both forms have.
+    async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
+        let Some((native, _)) = native_selector(&query.matchers) else {
+            return query.run(&*self.inner).await;
+        };
+        list_names(
+            &*self.inner,
+            query.name,
+            vec![query.matchers, native],
+            query.range,
+            query.limit,
+        )
+        .await
+    }
+}
+
+fn bytes(series: &Series) -> usize {
+    SERIES_BYTES + series.labels.text_len() + series.samples.held_bytes()
+}
+
+/// Adds warnings to a response.
+struct Warned(Vec<Warning>);
+
+impl SetLayer for Warned {
+    const PERMITS_DEFERRING: bool = true;
+
+    fn on_warnings(&self, inner: Vec<Warning>) -> Vec<Warning> {
+        [inner, self.0.clone()].concat()
+    }
+}
