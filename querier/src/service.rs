@@ -302,13 +302,11 @@ impl Querier {
 }
 
 fn engine_options(settings: &QuerierSettings) -> EngineOptions {
-    let defaults = EngineOptions::default();
     EngineOptions {
         lookback_ms: settings.lookback.as_millis() as i64,
         samples_max: settings.samples_max.min(settings.samples_together_max),
         // Cap one query at half of the memory for all queries.
-        bytes_max: defaults
-            .bytes_max
+        bytes_max: (EngineOptions::default().bytes_max)
             .min(settings.samples_together_max.saturating_mul(SAMPLE_BYTES) / 2),
         subquery_step_ms: settings.subquery_step.as_millis() as i64,
         experimental_functions: settings.experimental_functions,
@@ -317,6 +315,5 @@ fn engine_options(settings: &QuerierSettings) -> EngineOptions {
         fill_modifiers: settings.fill_modifiers,
         use_start_timestamps: settings.use_start_timestamps,
         type_and_unit_labels: settings.type_and_unit_labels,
-        ..defaults
     }
 }

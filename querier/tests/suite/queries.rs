@@ -104,7 +104,6 @@ async fn per_step_stats_are_reported_when_enabled() {
     let off = api().get(&path).await.data();
     assert_eq!(off["stats"]["samples"].get("samplesReadPerStep"), None);
     let counting = QuerierSettings {
-        use_start_timestamps: None,
         stats_by_step: true,
         ..QuerierSettings::default()
     };
