@@ -74,7 +74,7 @@ test("the editor completes and marks errors, and the first load is small", async
   await page.getByRole("button", { name: "Run" }).click();
   await expect(page.getByRole("alert")).toContainText("expected type range vector");
   await editor.fill("sum by (service.name) (increase(http.requests[5m] anchored)) bitand 1 + rate(down)");
-  await expect(page.locator(".cm-lintRange-error")).toHaveText(["rate(down)"]);
+  await expect(page.locator(".cm-lintRange-error")).toHaveText(["down"]);
 });
 
 test("Prometheus's links open, and graphs of a thousand series zoom", async ({ page }) => {

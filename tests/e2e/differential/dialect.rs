@@ -65,6 +65,7 @@ pub(crate) const FUNCTIONS: &[(&str, Shape)] = &[
     ("idelta", Shape::Range),
     ("increase", Shape::Range),
     ("info", Shape::Special("info(V)")),
+    ("integral", Shape::Special("integral(R, K)")),
     ("irate", Shape::Range),
     (
         "label_join",
@@ -148,6 +149,8 @@ pub(crate) struct Dialect {
     pub(crate) modern: bool,
     /// Whether it supports arithmetic in durations.
     pub(crate) duration_expressions: bool,
+    /// The arithmetic operators that it supports.
+    pub(crate) arithmetic: Vec<&'static str>,
     /// The unsupported functions and aggregations.
     pub(crate) unknown: Vec<&'static str>,
 }
@@ -164,6 +167,11 @@ impl Dialect {
             duration_expressions: knows("rate(up[1m + 1m])")?,
             ..Self::default()
         };
+        for op in ["+", "-", "*", "/", "%", "^", "atan2", "bitand", "bitor", "bitxor"] {
+            if knows(&format!("1 {op} 1"))? {
+                dialect.arithmetic.push(op);
+            }
+        }
         for &(name, shape) in FUNCTIONS {
             let call = match shape {
                 Shape::Vector => format!("{name}(up)"),

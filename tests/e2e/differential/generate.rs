@@ -76,7 +76,6 @@ const LABELS: &[&str] = &[
     "job", "job", "job", "instance", "instance", "code", "room", "floor", "kind", "le", "version", "missing", "text",
 ];
 
-const ARITHMETIC: &[&str] = &["+", "-", "*", "/", "%", "^", "atan2"];
 const COMPARISONS: &[&str] = &["==", "!=", "<", "<=", ">", ">="];
 const SCALARS: &[&str] = &[
     "1",
@@ -224,7 +223,7 @@ impl<'a> Generator<'a> {
             1 => format!(
                 "({} {} {})",
                 self.scalar(depth - 1),
-                self.rng.of(ARITHMETIC),
+                self.rng.of(&self.dialect.arithmetic),
                 self.scalar(depth - 1)
             ),
             2 => format!(
@@ -402,7 +401,11 @@ impl<'a> Generator<'a> {
     /// Generates a binary operation between vectors, usually one whose series match.
     fn matched(&mut self, depth: usize) -> String {
         let compares = self.rng.percent(35);
-        let op = self.rng.of(if compares { COMPARISONS } else { ARITHMETIC });
+        let op = self.rng.of(if compares {
+            COMPARISONS
+        } else {
+            &self.dialect.arithmetic
+        });
         let bool = if compares && self.rng.percent(40) { " bool" } else { "" };
         let label = self.rng.of(&["job", "instance", "code", "le", "room"]);
         match self.rng.below(8) {
@@ -437,7 +440,11 @@ impl<'a> Generator<'a> {
 
     fn with_scalar(&mut self, depth: usize) -> String {
         let compares = self.rng.percent(40);
-        let op = self.rng.of(if compares { COMPARISONS } else { ARITHMETIC });
+        let op = self.rng.of(if compares {
+            COMPARISONS
+        } else {
+            &self.dialect.arithmetic
+        });
         let bool = if compares && self.rng.percent(40) { " bool" } else { "" };
         let (vector, scalar) = (self.operand(depth), self.scalar(1));
         if self.rng.percent(70) {

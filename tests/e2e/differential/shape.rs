@@ -41,8 +41,9 @@ fn without_name(labels: &str) -> String {
 }
 
 pub(crate) fn outer_operators(part: &str) -> Vec<&str> {
-    const OPERATORS: [&str; 16] = [
-        "+", "-", "*", "/", "%", "^", "==", "!=", "<", "<=", ">", ">=", "and", "or", "unless", "atan2",
+    const OPERATORS: [&str; 19] = [
+        "+", "-", "*", "/", "%", "^", "==", "!=", "<", "<=", ">", ">=", "and", "or", "unless", "atan2", "bitand",
+        "bitor", "bitxor",
     ];
     let (mut depth, mut quoted, mut escaped, mut begin) = (0, false, false, 0);
     let mut outer = Vec::new();
