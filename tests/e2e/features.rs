@@ -133,8 +133,9 @@ fn search_api_requires_its_feature_flag() -> anyhow::Result<()> {
     );
     let (_dir, searching) = start(&["search-api"])?;
     let response = searching.api().get(path)?;
+    let empty = "{\"results\":[]}\n{\"status\":\"success\",\"has_more\":false,\"returned\":0}\n";
     ensure!(
-        response.status == 200 && response.text() == "{\"status\":\"success\",\"has_more\":false}\n",
+        response.status == 200 && response.text() == empty,
         "{}",
         response.text()
     );

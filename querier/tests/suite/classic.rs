@@ -167,7 +167,13 @@ async fn downsampled_history_continues_across_the_change() {
             Vec::from_iter(points.as_array().unwrap().iter().map(value))
         };
         let (expected, found) = (values(&expected).await, values(&found).await);
-        let is_close = |(a, b): (&f64, &f64)| (a / b - 1.0).abs() < 1e-6;
+        // The first window of a native histogram lacks its first value, which can move one sample's increase.
+        let tolerance = if query.starts_with("increase") {
+            1.0 / 360.0
+        } else {
+            1e-6
+        };
+        let is_close = |(a, b): (&f64, &f64)| (a / b - 1.0).abs() < tolerance;
         assert!(
             found.len() == 41 && found.iter().zip(&expected).all(is_close),
             "{query}: {found:?} {expected:?}"

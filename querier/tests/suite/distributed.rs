@@ -50,6 +50,14 @@ fn counters(count: usize, steps: std::ops::Range<i64>) -> Data {
     (0..count).map(one).collect()
 }
 
+/// Returns the queryable samples. Those of a subquery are an estimate, so it returns the samples read instead.
+fn exact_samples(text: &str, stats: &promql::query::Stats) -> u64 {
+    match text.contains(':') {
+        true => stats.samples_read,
+        false => stats.total_queryable_samples,
+    }
+}
+
 fn graph(text: &str) -> Query {
     Query {
         text: text.to_owned(),

@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn function_table_is_complete_and_sorted() {
-        assert_eq!(Function::ALL.len(), 90);
+        assert_eq!(Function::ALL.len(), 91);
         assert!(Function::ALL.is_sorted_by_key(|function| function.as_str()));
         assert_eq!(
             Function::ALL

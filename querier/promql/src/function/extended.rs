@@ -140,7 +140,7 @@ fn float_change(window: &Window<'_>, counter: bool, smoothed: bool) -> Option<f6
         start: starts.get(index).copied().unwrap_or(0),
     };
     let [before, within] = [window.start, window.end].map(|edge| times.partition_point(|at| *at <= edge));
-    if before == times.len() {
+    if before == if smoothed { times.len() } else { within } {
         return None;
     }
     // A counter that started within the lookback is known to have been 0 then.

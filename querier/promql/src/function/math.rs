@@ -267,7 +267,10 @@ mod tests {
             sorted.sort_unstable();
             let rank = phi * (picks.len() - 1) as f64;
             let [below, above] = [0, 1].map(|next| pool[sorted[(rank as usize + next).min(picks.len() - 1)]]);
-            let expected = below * (1.0 - rank.fract()) + above * rank.fract();
+            let expected = match rank.fract() == 0.0 || below.total_cmp(&above).is_eq() {
+                true => below,
+                false => below * (1.0 - rank.fract()) + above * rank.fract(),
+            };
             let found = quantile(phi, &Vec::from_iter(picks.iter().map(|pick| pool[*pick])));
             proptest::prop_assert_eq!(found.to_string(), expected.to_string());
         }

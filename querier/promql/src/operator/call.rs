@@ -74,7 +74,7 @@ impl Evaluator<'_> {
         };
         let mut cells = Cells::with_capacity(grid.count);
         for step in 0..grid.count {
-            cells.push_float(step, unary_function((grid.at(step) / 1000) as f64));
+            cells.push_float(step, unary_function(grid.at(step).div_euclid(1000) as f64));
         }
         self.matrix(vec![Column::new(Labels::empty(), cells)])
     }

@@ -617,7 +617,7 @@ fn edge_cases_under_default_options_match_prometheus() {
     });
     let result = |text| run(&engine, &source, &query(text, Times::Instant(MINUTE)));
     for (text, expected) in [
-        ("sum without (k) (old_total)", r#"{__unit__="bytes"} Float(1.0)"#),
+        ("sum without (k) (old_total)", "{} Float(1.0)"),
         ("sum without (k) (rate(old_total[5m]))", "{} Float(0.0)"),
         (
             "vector(1) == bool on () group_left (__name__) old_total",

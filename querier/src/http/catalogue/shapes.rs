@@ -113,6 +113,7 @@ const STEP_COUNT: Shape = Shape::Tuple(&[Shape::Number, Shape::Integer]);
 const SAMPLE_COUNTS: Shape = Shape::Object(&[
     always("totalQueryableSamples", Shape::Integer),
     always("samplesRead", Shape::Integer),
+    always("seriesTouched", Shape::Integer),
     always("peakSamples", Shape::Integer),
     sometimes("totalQueryableSamplesPerStep", Shape::List(&STEP_COUNT)),
     sometimes("samplesReadPerStep", Shape::List(&STEP_COUNT)),

@@ -93,7 +93,7 @@ async fn check(cluster: &Cluster, query: Query, reading: &ReadOptions) {
         };
         let result = cluster.evaluate(&engine, &query, reading, is_pushed).await.unwrap();
         let value = format!("{:.6?}", result.value);
-        (value, result.warnings, result.stats.total_queryable_samples)
+        (value, result.warnings, super::exact_samples(&query.text, &result.stats))
     };
     assert_eq!(run(true).await, run(false).await, "{}", query.text);
 }

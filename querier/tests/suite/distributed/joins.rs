@@ -49,7 +49,9 @@ async fn agrees(cluster: &Cluster, text: &str) -> bool {
         let (stats, notes) = (&result.stats, (&result.warnings, &result.infos));
         Ok::<_, String>(format!(
             "{:?} {notes:?} {} {}",
-            result.value, stats.series, stats.total_queryable_samples
+            result.value,
+            stats.series,
+            super::exact_samples(text, stats)
         ))
     };
     let found = run(true).await;
