@@ -51,7 +51,7 @@ fn counters(count: usize, steps: std::ops::Range<i64>) -> Data {
 }
 
 /// Returns the queryable samples. Those of a subquery are an estimate, so it returns the samples read instead.
-fn exact_samples(text: &str, stats: &promql::query::Stats) -> u64 {
+fn exact_samples(text: &str, stats: &promql::query::QueryStats) -> u64 {
     match text.contains(':') {
         true => stats.samples_read,
         false => stats.total_queryable_samples,
