@@ -23,7 +23,7 @@ NEEDS_PROGRAMS := ^needs [a-z0-9_, -]+$$
 ignored = --tests --run-ignored only -E "$$(./loadtest/ignored-tests '$(1)')"
 
 .PHONY: help long check test test-peers test-release test-reference format structure clippy rustdoc lint-other nextest control-plane quick-tests rust-tests peer-tests release-tests debug-binary release-binary garage
-.PHONY: peers lint deny fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring cores repair sim outages alerts rules-differential planted
+.PHONY: peers lint deny fix build ui cluster upgrade compose differential interop upstream docs dist package release chart bench compaction graphs rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring cores repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -78,11 +78,11 @@ rustdoc:
 	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --no-deps --features narthex-fuzz/server --locked
 
 lint-other: peers
-	ruff check --no-cache loadtest/manual
-	ruff format --no-cache --check loadtest/manual
+	ruff check --no-cache loadtest/manual loadtest/upstream.py
+	ruff format --no-cache --check loadtest/manual loadtest/upstream.py
 	actionlint .github/workflows/*.yml
 	grep -rlE --exclude-dir=node_modules --exclude-dir=test-results '^#!/.*(bash|/sh)$$' .ci deploy fuzz ingest loadtest proto querier receiver storage tests | xargs shellcheck
-	mypy --strict --cache-dir $(TARGET)/mypy loadtest/manual
+	mypy --strict --cache-dir $(TARGET)/mypy loadtest/manual loadtest/upstream.py
 	cd querier/ui && npm run check
 
 quick-tests: nextest
@@ -235,13 +235,18 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 	$(CARGO) test --release -p cluster --lib group -- --ignored --nocapture --test-threads 1
 	$(CARGO) bench -p receiver
 
-differential: ## thousands of generated queries to Narthex and to two versions of Prometheus (NARTHEX_PEERS names a folder with prometheus-3.14)
+differential: ## thousands of generated queries to Narthex and to two versions of Prometheus (NARTHEX_PEERS names a folder with prometheus-3.17)
 	$(CARGO) test --release --test e2e -- --ignored --nocapture --test-threads 1 differential::thousands match_prometheus_3
 
-interop: peers ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/reference/thanos.md)
+interop: peers ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.17; see docs/reference/thanos.md)
 	$(CARGO) test --release --test e2e -- interop:: _thanos_ --include-ignored --test-threads 2
 	$(CARGO) test --locked --test suite prometheus_3_reads_our_blocks -- --ignored
 	./loadtest/manual/run_guides.py $(TARGET)/release/narthex migrate/thanos
+
+upstream: ## Prometheus's PromQL scripts, and the names in the checkouts PROMETHEUS_SOURCE and THANOS_SOURCE that Narthex (or NARTHEX_BIN) does not know
+	$(if $(and $(PROMETHEUS_SOURCE),$(THANOS_SOURCE)),,$(error Set PROMETHEUS_SOURCE and THANOS_SOURCE to checkouts of those projects))
+	$(if $(NARTHEX_BIN),,$(CARGO) build --locked --bin narthex --test tidy)
+	./loadtest/upstream.py "$(or $(NARTHEX_BIN),$(TARGET)/debug/narthex)" "$(PROMETHEUS_SOURCE)" "$(THANOS_SOURCE)"
 
 fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five minutes of coverage-guided fuzzing
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test suite anything::

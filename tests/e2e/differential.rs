@@ -44,7 +44,7 @@ fn generated_queries_match_debians_prometheus() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs Prometheus 3.14: make differential"]
+#[ignore = "needs Prometheus 3.17: make differential"]
 fn generated_queries_match_prometheus_3() -> anyhow::Result<()> {
     run(known::NEW, &prometheus_3()?, NEW_FEATURES, SHORT, SEED)
 }
@@ -82,7 +82,7 @@ fn number(name: &str, default: u64) -> u64 {
     value.and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// Returns the path of `prometheus-3.14` in the directory `NARTHEX_PEERS`. Other 3.x versions differ in
+/// Returns the path of `prometheus-3.17` in the directory `NARTHEX_PEERS`. Other 3.x versions differ in
 /// results and annotations.
 fn prometheus_3() -> anyhow::Result<PathBuf> {
     let peers = std::env::var("NARTHEX_PEERS").map_err(|error| anyhow::anyhow!("NARTHEX_PEERS: {error}"))?;

@@ -134,7 +134,7 @@ fn otlp_reports_partial_success_and_errors_in_otlp_format() -> Result<()> {
     Ok(())
 }
 
-/// The data that Prometheus 3.14 stores from `otel_sdk.py`, as verified by `make interop`.
+/// The data that Prometheus 3.17 stores from `otel_sdk.py`, as verified by `make interop`.
 const SDK_SERIES: [&str; 10] = [
     "cpu_utilization_ratio cpu=0 instance=1 job=shop/api 0.25",
     "http_duration_seconds_bucket instance=1 job=shop/api le=+Inf 6",

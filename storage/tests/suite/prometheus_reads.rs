@@ -246,8 +246,8 @@ fn the_installed_prometheus_reads_our_blocks() {
 }
 
 #[test]
-#[ignore = "needs Prometheus 3.14: make interop"]
+#[ignore = "needs Prometheus 3.17: make interop"]
 fn prometheus_3_reads_our_blocks() {
-    let binary = PathBuf::from(std::env::var("NARTHEX_PEERS").unwrap()).join("prometheus-3.14");
+    let binary = PathBuf::from(std::env::var("NARTHEX_PEERS").unwrap()).join("prometheus-3.17");
     check(&binary, &["integer", "float", "custom"]);
 }

@@ -1,4 +1,4 @@
-//! Accepted differences: changes between an older Prometheus and 3.14, bugs in 3.14, and unspecified behaviour. Each
+//! Accepted differences: changes between an older Prometheus and 3.17, bugs in 3.17, and unspecified behaviour. Each
 //! entry examines the smallest subexpression that shows the difference and how its results differ. Any other difference
 //! fails the test.
 
@@ -20,7 +20,7 @@ pub(crate) struct Known {
 /// The version of Debian's Prometheus.
 pub(crate) const OLD: &str = "2.42";
 /// The version of the Prometheus 3 peer.
-pub(crate) const NEW: &str = "3.14";
+pub(crate) const NEW: &str = "3.17";
 
 /// Returns the reason for a difference, if it is a known one.
 pub(crate) fn reason(peer: &str, case: &Case) -> Option<&'static str> {
@@ -66,7 +66,7 @@ const KNOWN: &[Known] = &[
         },
     },
     Known {
-        reason: "3.14 miscounts the samples that it fixed for monotonicity: the count doubles at each step",
+        reason: "3.17 miscounts the samples that it fixed for monotonicity: the count doubles at each step",
         peer: Some(NEW),
         applies: |case| {
             case.same_annotation(|note| {
@@ -76,7 +76,7 @@ const KNOWN: &[Known] = &[
         },
     },
     Known {
-        reason: "3.14 does not notice that negation gives a float and a histogram the same labels",
+        reason: "3.17 does not notice that negation gives a float and a histogram the same labels",
         peer: Some(NEW),
         applies: |case| {
             let mixes_types = ["native_", "custom_", "mixed"]
@@ -87,7 +87,7 @@ const KNOWN: &[Known] = &[
         },
     },
     Known {
-        reason: "3.14 selects info series at the time of @ or offset, but evaluates them at the time of the step",
+        reason: "3.17 selects info series at the time of @ or offset, but evaluates them at the time of the step",
         peer: Some(NEW),
         applies: |case| {
             let is_shifted = case.part.contains(" @ ") || case.part.contains(" offset ");
@@ -95,7 +95,7 @@ const KNOWN: &[Known] = &[
         },
     },
     Known {
-        reason: "3.14 returns nothing for predict_linear of a subquery with @",
+        reason: "3.17 returns nothing for predict_linear of a subquery with @",
         peer: Some(NEW),
         applies: |case| {
             let is_empty = matches!(&case.theirs, Outcome::Success { series, .. } if series.is_empty());

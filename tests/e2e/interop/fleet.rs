@@ -80,7 +80,7 @@ impl Node {
     pub(crate) fn prometheus(configuration: &str) -> Result<Self> {
         let mut node = Self::narthex(None)?;
         node.launch = Launch::prometheus(node.dir.path(), configuration)?;
-        node.launch.binary = peer("prometheus-3.14")?;
+        node.launch.binary = peer("prometheus-3.17")?;
         node.write = node.launch.write_url();
         Ok(node)
     }

@@ -1,4 +1,4 @@
-//! Narthex and Prometheus 3.14 get the same OTLP and must return the same samples and exemplars.
+//! Narthex and Prometheus 3.17 get the same OTLP and must return the same samples and exemplars.
 
 use super::{JSON, SDK_SERIES, get, latest, post, python};
 use crate::interop::fleet::Node;
@@ -127,7 +127,7 @@ fn awkward_request() -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "needs Prometheus 3.14: make interop"]
+#[ignore = "needs Prometheus 3.17: make interop"]
 fn otlp_is_translated_as_in_prometheus() -> Result<()> {
     let strategy = |name: &str| json!({"translation_strategy": name});
     let promoted = json!({

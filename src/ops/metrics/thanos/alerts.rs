@@ -323,7 +323,7 @@ pub(super) const ALERTS: [Row; 48] = [
 const HEAD: &str = "\
 # Alerts of the Thanos mixin
 
-On a [Thanos command line](thanos-flags.md), a process also exports the metrics that the alerts of Thanos 0.43's
+On a [Thanos command line](thanos-flags.md), a process also exports the metrics that the alerts of [Thanos](upstream.md)'s
 mixin read, so keep its job name and those alerts. A line whose flags both programs know needs `--compat.thanos`.
 
 The metrics are derived from the [native ones](metrics.md) at each scrape. They have the labels that the alerts use, but
