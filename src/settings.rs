@@ -53,7 +53,7 @@ use values::{one_of, origin, positive};
 
 /// The values of [`Settings::enable_feature`]. They include features that Prometheus has enabled permanently but still
 /// accepts, so that its command lines work unchanged.
-const FEATURES: [&str; 19] = [
+const FEATURES: &[&str] = &[
     "promql-experimental-functions",
     "promql-delayed-name-removal",
     "promql-native-histograms-as-classic",
@@ -61,6 +61,8 @@ const FEATURES: [&str; 19] = [
     "promql-binop-fill-modifiers",
     "promql-per-step-stats",
     "type-and-unit-labels",
+    "metadata-wal-records",
+    "auto-recording-metadata",
     "use-start-timestamps",
     "st-storage",
     "created-timestamp-zero-ingestion",
@@ -73,6 +75,7 @@ const FEATURES: [&str; 19] = [
     "promql-duration-expr",
     "promql-extended-range-selectors",
     "native-histograms",
+    "ooo-native-histograms",
 ];
 
 /// The default of `--query.max-samples`.
@@ -382,7 +385,7 @@ pub struct Settings {
         env = "NARTHEX_ENABLE_FEATURE",
         value_name = "NAME",
         value_delimiter = ',',
-        value_parser = one_of(&FEATURES),
+        value_parser = one_of(FEATURES),
         ignore_case = true,
         help_heading = "Querying"
     )]

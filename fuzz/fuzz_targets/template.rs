@@ -4,7 +4,7 @@
 mod seeds;
 
 use futures::future::BoxFuture;
-use model::{env::testing::TestClock, label::Labels, tenant::Tenant, time::Timestamp};
+use model::{env::testing::TestClock, label::Labels, metadata::Metadata, tenant::Tenant, time::Timestamp};
 use promql::{
     ast::ParserOptions,
     value::{Point, Value, VectorSample},
@@ -26,7 +26,12 @@ impl Source for Backend {
 }
 
 impl Sink for Backend {
-    fn write<'a>(&'a self, _: &'a Tenant, _: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        _: &'a Tenant,
+        _: &'a [VectorSample],
+        _: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async { Ok(()) })
     }
 }

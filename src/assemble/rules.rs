@@ -9,22 +9,25 @@ use config::{Node, Secret, reload};
 use futures::future::{BoxFuture, join_all};
 use http::{
     HeaderValue, StatusCode,
-    header::{CONTENT_ENCODING, USER_AGENT},
+    header::{CONTENT_ENCODING, CONTENT_TYPE, USER_AGENT},
 };
 use ingest::Ingester;
 use membership::Membership;
 use model::{
-    env::Env, external::rewrite_selectors, matcher::Matcher, relabel::Relabel, tenant::Tenant, time::Timestamp,
+    env::Env, external::rewrite_selectors, matcher::Matcher, metadata::Metadata, relabel::Relabel, tenant::Tenant,
+    time::Timestamp,
 };
 use promql::value::VectorSample;
 use proto::peer::{Error, Method, Topic};
 use querier::Querier;
 use receiver::{Receiver, WriteRequest};
 use rules::{
+    LinkTemplate,
     backend::{self, Failure, Sink, Source},
     client::{Endpoints, EndpointsBuilder},
     files::RuleFiles,
     group::{Context, Options},
+    metadata::Features,
     notifier::{Notifier, NotifierSettings},
     outage::{Ingestion, Lags, Outage, Ring},
     remote_query::RemoteQuery,
@@ -42,6 +45,7 @@ struct Loaded {
     files: RuleFiles,
     alertmanagers: Vec<Endpoints>,
     relabel: Relabel,
+    thanos_link: Option<LinkTemplate>,
     queriers: Vec<Endpoints>,
     destinations: Option<Vec<remote_write::Destination>>,
 }
@@ -96,6 +100,7 @@ fn load(settings: &Settings, env: &Env) -> anyhow::Result<Loaded> {
     }
     let destinations = (text.filter(|text| !text.trim().is_empty()))
         .map(|text| remote_write::Destination::parse_all(&text, &labels::visible(settings)?, &write_relabel, env));
+    let link = (settings.is_thanos_ruler()).then(|| LinkTemplate::new(&settings.thanos.alert_template));
     Ok(Loaded {
         files: RuleFiles {
             patterns: flags.rule_files.clone(),
@@ -108,6 +113,8 @@ fn load(settings: &Settings, env: &Env) -> anyhow::Result<Loaded> {
             .context("--alert.relabel-config-file")?
             .map(Into::into)
             .unwrap_or_default(),
+        thanos_link: (link.transpose().map_err(anyhow::Error::msg))
+            .context("--alert.query-template or --compat.alert-template")?,
         queriers,
         destinations: destinations.transpose().context("--remote-write.config-file")?,
     })
@@ -162,6 +169,7 @@ impl Build<'_> {
             files,
             alertmanagers,
             relabel,
+            thanos_link,
             queriers,
             destinations,
         } = load(settings, env)?;
@@ -183,7 +191,10 @@ impl Build<'_> {
             drop_labels: flags.alert_label_drop.clone(),
             relabel,
             external_url: external_url.to_owned(),
+            thanos_link,
         };
+        let mut metadata = Features::new(|feature| translate::enabled(settings, feature));
+        metadata.is_deduced |= settings.is_thanos_ruler();
         let options = Options {
             interval: flags.eval_interval,
             query_offset: flags.rule_query_offset,
@@ -193,11 +204,9 @@ impl Build<'_> {
             catch_up: flags.rule_catch_up,
             external_labels: notifier.external_labels.clone(),
             external_url: external_url.into(),
+            metadata,
         };
         let notifier = Notifier::start(notifier, alertmanagers, env, registry, stop.clone()).await;
-        if settings.is_thanos_ruler() {
-            notifier.behave_as_thanos(&settings.thanos.alert_template);
-        }
         let ingestion = match local.ingester.clone().filter(|_| queriers.is_empty()) {
             Some(ingester) => Ingestion::Local(Arc::new(OwnRing {
                 membership: membership.clone(),
@@ -284,12 +293,18 @@ impl Sink for ReceiverSink {
         Vec::from_iter(selectors.flat_map(|selectors| rewrite_selectors(selectors, &ingester.visible_labels(tenant))))
     }
 
-    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        samples: &'a [VectorSample],
+        metadata: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let mut outcome = Ok(());
-            for body in backend::requests(samples) {
+            for body in backend::requests(samples, metadata) {
                 let headers = [(CONTENT_ENCODING, "identity"), (USER_AGENT, "narthex-ruler")]
                     .into_iter()
+                    .chain(metadata.map(|_| (CONTENT_TYPE, backend::CONTENT_TYPE_V2)))
                     .map(|(name, value)| (name, HeaderValue::from_static(value)))
                     .collect();
                 let request = WriteRequest {

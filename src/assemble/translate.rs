@@ -35,6 +35,6 @@ pub(super) fn created_series(settings: &Settings) -> Created {
 }
 
 /// Returns whether `--enable-feature` names `feature`.
-fn enabled(settings: &Settings, feature: &str) -> bool {
+pub(super) fn enabled(settings: &Settings, feature: &str) -> bool {
     settings.enable_feature.iter().any(|name| name == feature)
 }

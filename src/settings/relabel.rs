@@ -32,6 +32,22 @@ mod tests {
     }
 
     #[test]
+    fn constant_replacement_for_the_type_label_must_be_a_type() {
+        let parse =
+            |target, replacement| relabel_rules(&format!("- {{target_label: {target}, replacement: '{replacement}'}}"));
+        for replacement in ["counter", "unknown", "", "$1", "gauge${1}"] {
+            parse("__type__", replacement).unwrap();
+        }
+        parse("type", "timer").unwrap();
+        assert!(
+            parse("__type__", "timer")
+                .unwrap_err()
+                .to_string()
+                .contains("counter, gauge")
+        );
+    }
+
+    #[test]
     fn block_selector_keeps_only_blocks_that_match_the_relabel_rules() {
         let rules = "- {action: Keep, source_labels: [zone, __block_id], regex: 01;0+, replacement: $1}";
         let selector = block_selector(rules).unwrap();

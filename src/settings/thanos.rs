@@ -55,7 +55,7 @@ pub struct ThanosSettings {
     #[arg(long = "compat.lookup-range", env = "NARTHEX_COMPAT_LOOKUP_RANGE", value_name = "DURATION", default_value = "0s", value_parser = duration)]
     pub lookup_range: Duration,
 
-    /// With --compat.thanos, the link of an alert below --alert.query-url; `{{.Expr}}` is its expression
+    /// With --compat.thanos, the link of an alert below --alert.query-url, as a Go template; `{{.Expr}}` is its expression
     #[arg(
         long = "compat.alert-template",
         env = "NARTHEX_COMPAT_ALERT_TEMPLATE",

@@ -3,8 +3,9 @@
 mod backfill;
 
 use crate::{env, ops::banner::say};
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use promql::engine::EngineOptions;
+use rules::metadata::Features;
 use std::{path::PathBuf, process::ExitCode};
 
 /// The files that a command works on.
@@ -14,8 +15,8 @@ pub(crate) struct Files {
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
 
-    /// PromQL features to enable, as for the server (repeatable or comma-separated)
-    #[arg(long = "enable-feature", value_name = "NAME", value_delimiter = ',', value_parser = FEATURES)]
+    /// Features to enable, as for the server (repeatable or comma-separated)
+    #[arg(long = "enable-feature", value_name = "NAME", value_delimiter = ',', value_parser = PossibleValuesParser::new(FEATURES.iter().chain(RULE_FEATURES).copied()))]
     features: Vec<String>,
 }
 
@@ -32,6 +33,14 @@ const FEATURES: [&str; 4] = [
     "promql-delayed-name-removal",
     "promql-extended-range-selectors",
     "promql-binop-fill-modifiers",
+];
+
+/// The features of recorded metadata, and those of promtool that change no result.
+const RULE_FEATURES: &[&str] = &[
+    "type-and-unit-labels",
+    "auto-recording-metadata",
+    "promql-duration-expr",
+    "promql-unquoted-utf8-names",
 ];
 
 /// `narthex tools rules …`
@@ -58,8 +67,13 @@ impl Files {
             experimental_functions,
             delayed_name_removal,
             fill_modifiers,
+            type_and_unit_labels: self.metadata().is_labelled,
             ..EngineOptions::default()
         }
+    }
+
+    fn metadata(&self) -> Features {
+        Features::new(|feature| self.features.iter().any(|enabled| enabled == feature))
     }
 
     /// Prints the outcome of `check` for each file. Fails if any fails.
@@ -118,7 +132,7 @@ impl RulesTool {
         };
         let selected = |name: &str| run.is_empty() || run.iter().any(|pattern| pattern.is_match(name));
         let test = async |path: &PathBuf| {
-            let failures = rules::unit_test::run(path, &selected, &files.options(), &env).await?;
+            let failures = rules::unit_test::run(path, &selected, &files.options(), files.metadata(), &env).await?;
             anyhow::ensure!(failures.is_empty(), "FAILED\n{}", failures.join("\n"));
             Ok("ok".to_owned())
         };

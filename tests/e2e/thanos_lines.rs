@@ -392,7 +392,7 @@ fn ruler_external_labels_override_alert_labels() -> Result<()> {
         "--label=site=\"eu\"",
         "--label=replica=\"A\"",
         "--alert.query-url=http://ui",
-        "--alert.query-template=/x?q={{.Expr}}",
+        "--alert.query-template=/x?q={{.Expr}}&j={{toJson .RawExpr | urlquery}}&later={{gt .FiredAt.Year 2020}}",
     ];
     let _ruler = start("rule", &[&flags.each_ref().map(String::as_str)[..], &own].concat())?;
     let alerts: Value = serde_json::from_str(&next_body(&alertmanager)?)?;
@@ -400,7 +400,40 @@ fn ruler_external_labels_override_alert_labels() -> Result<()> {
         alerts[0]["labels"],
         json!({"alertname": "Up", "replica": "A", "site": "eu"})
     );
-    assert_eq!(alerts[0]["generatorURL"], "http://ui/x?q=vector%281%29");
+    assert_eq!(
+        alerts[0]["generatorURL"],
+        "http://ui/x?q=vector%281%29&j=%22vector%281%29%22&later=true"
+    );
+    Ok(())
+}
+
+#[test]
+fn metadata_of_recording_rules_reaches_local_and_remote_storage() -> Result<()> {
+    let files = Node::narthex(None)?;
+    let rule_file = |name: &str| {
+        let rule = json!({"record": name, "expr": "vector(1)", "metadata": {"unit": "s", "help": "Text."}});
+        let rules = json!({"groups": [{"name": "g", "interval": "100ms", "query_offset": "0s", "rules": [rule]}]});
+        anyhow::Ok(format!("--rule-file={}", files.file(name, rules.to_string())?))
+    };
+    let features = "--enable-feature=metadata-wal-records,type-and-unit-labels";
+    let server = Node::narthex(None)?.start(&[&rule_file("local")?, features])?;
+    let address = &server.launch.url.authority;
+    let writes = json!({"remote_write": [{
+        "url": format!("http://{address}/api/v1/write"), "protobuf_message": "io.prometheus.write.v2.Request",
+        "mode": "stateless-st",
+    }]});
+    let (query, writes) = (format!("--query={address}"), format!("--remote-write.config={writes}"));
+    let _ruler = start("rule", &[&rule_file("remote")?, features, &query, &writes])?;
+    // Only Thanos's ruler deduces the type without being asked to.
+    for (name, labels, kind) in [
+        ("local", json!({"__unit__": "s"}), "unknown"),
+        ("remote", json!({"__type__": "gauge", "__unit__": "s"}), "gauge"),
+    ] {
+        let query = format!("sum by (__type__, __unit__) ({name})");
+        expect(&server, &[], &[("query", &query)], json!([[labels, "1"]]))?;
+        let found = data(&server.launch.url, &[], "metadata", &[("metric", name)])?;
+        assert_eq!(found[name], json!([{"type": kind, "unit": "s", "help": "Text."}]));
+    }
     Ok(())
 }
 

@@ -3,6 +3,11 @@
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_64;
 
+/// The label that holds the type of a series.
+pub const TYPE_LABEL: &str = "__type__";
+/// The label that holds the unit of a series.
+pub const UNIT_LABEL: &str = "__unit__";
+
 /// The type of a metric family, with the numbers that remote write 2.0 uses.
 ///
 /// The discriminants are those of remote write. The WAL and blocks store them too.
@@ -40,6 +45,20 @@ impl MetricType {
             MetricType::Info => "info",
             MetricType::StateSet => "stateset",
         }
+    }
+
+    /// The type with this name. An empty name means [`MetricType::Unknown`].
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::all().find(|kind| name.is_empty() || kind.as_str() == name)
+    }
+
+    /// The names of all types, for error messages.
+    pub fn names() -> String {
+        Vec::from_iter(Self::all().map(Self::as_str)).join(", ")
+    }
+
+    fn all() -> impl Iterator<Item = Self> {
+        (Self::Unknown as u64..=Self::StateSet as u64).map(Self::from_wire)
     }
 
     /// What the metric names of a family of this type may add to the family's name.

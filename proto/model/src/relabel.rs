@@ -1,6 +1,10 @@
 //! Prometheus's `relabel_configs`, used for incoming series and for selecting blocks.
 
-use crate::{label::Labels, matcher::anchored};
+use crate::{
+    label::Labels,
+    matcher::anchored,
+    metadata::{MetricType, TYPE_LABEL},
+};
 use regex::Regex;
 use std::collections::BTreeMap;
 
@@ -121,6 +125,13 @@ impl Rule {
         let only_regex = matches!(action, Action::LabelDrop | Action::LabelKeep);
         if only_regex && !(config.source_labels.is_empty() && config.target_label.is_empty() && config.modulus == 0) {
             return Err(format!("the action {} takes only a regex", config.action));
+        }
+        let sets_type = action == Action::Replace && config.target_label == TYPE_LABEL;
+        if sets_type && !config.replacement.contains('$') && MetricType::from_name(&config.replacement).is_none() {
+            return Err(format!(
+                "the replacement for {TYPE_LABEL} must be one of {}",
+                MetricType::names()
+            ));
         }
         Ok(Self { config, action, regex })
     }

@@ -64,8 +64,8 @@ pub struct Notification {
     pub starts_at: Timestamp,
     /// When the alert was resolved or, while it fires, when Alertmanager should expire it.
     pub ends_at: Timestamp,
-    /// The path of the query page with the rule's expression.
-    pub link: String,
+    /// The rule's expression, for the alert's link.
+    pub expr: String,
     pub(crate) validity: Validity,
 }
 
@@ -233,7 +233,7 @@ impl Alerts {
         at: Timestamp,
         resend_ms: i64,
         interval_ms: i64,
-        link: impl Fn() -> String,
+        expr: &str,
     ) -> Vec<Notification> {
         let is_due = |tracked: &&mut Tracked| {
             let is_stale = tracked.sent_at.is_none_or(|sent| sent + resend_ms < at);
@@ -251,7 +251,7 @@ impl Alerts {
                 annotations: tracked.alert.annotations.clone(),
                 starts_at: tracked.fired_at,
                 ends_at: tracked.resolved_at.unwrap_or(expires_at),
-                link: link(),
+                expr: expr.to_owned(),
                 validity: match tracked.resolved_at {
                     Some(_) => Validity::new(&self.resolved_issuer, expires_at),
                     None => Validity::new(&self.firing_issuer, expires_at),

@@ -4,6 +4,7 @@ use futures::{FutureExt as _, future::BoxFuture};
 use model::error::{ErrorKind, Fault, Warning};
 use model::{
     label::Labels,
+    metadata::Metadata,
     sample::{FloatSample, HistogramSample},
     select::SelectError,
     tenant::Tenant,
@@ -19,6 +20,9 @@ use std::panic::AssertUnwindSafe;
 
 /// Maximum number of series per remote write request.
 pub(crate) const REQUEST_SERIES_MAX: usize = 2000;
+
+/// The `Content-Type` of remote write 2.0.
+pub const CONTENT_TYPE_V2: &str = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
 
 /// Why a query or a write failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -112,8 +116,13 @@ pub trait Source: Send + Sync {
 
 /// Stores the output of rules.
 pub trait Sink: Send + Sync {
-    /// Stores the samples durably. Repeating a write is safe.
-    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>>;
+    /// Stores the samples durably, with the `metadata` that all their series have. Repeating a write is safe.
+    fn write<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        samples: &'a [VectorSample],
+        metadata: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>>;
 
     /// Completes once the earlier writes of `tenant` have reached their final storage. Fails if delivering them is
     /// currently failing.
@@ -201,17 +210,21 @@ pub(crate) fn float(labels: Labels, at: Timestamp, value: f64) -> VectorSample {
     }
 }
 
-/// Encodes the samples as uncompressed remote write 1.0 requests.
-pub fn requests(samples: &[VectorSample]) -> impl Iterator<Item = Vec<u8>> + Send {
-    samples
-        .chunks(REQUEST_SERIES_MAX)
-        .map(|samples| request(samples, false))
+/// Encodes the samples as uncompressed remote write requests: version 2.0 if they have `metadata`, otherwise 1.0.
+pub fn requests(samples: &[VectorSample], metadata: Option<&Metadata>) -> impl Iterator<Item = Vec<u8>> + Send {
+    let encode =
+        move |samples: &[VectorSample]| request(samples.iter().map(|sample| (sample, metadata)), metadata.is_some());
+    samples.chunks(REQUEST_SERIES_MAX).map(encode)
 }
 
-/// Encodes the samples as one uncompressed remote write request: version 2.0 if `is_v2`, otherwise 1.0.
-pub(crate) fn request(samples: &[VectorSample], is_v2: bool) -> Vec<u8> {
+/// Encodes the samples as one uncompressed remote write request: version 2.0 if `is_v2`, otherwise 1.0, which gets no
+/// metadata.
+pub(crate) fn request<'a>(
+    samples: impl Iterator<Item = (&'a VectorSample, Option<&'a Metadata>)>,
+    is_v2: bool,
+) -> Vec<u8> {
     let (mut v1, mut v2) = (V1Encoder::default(), V2Encoder::default());
-    for VectorSample { labels, at, value } in samples {
+    for (VectorSample { labels, at, value }, metadata) in samples {
         let (at, start) = (*at, 0);
         let (floats, histograms) = match value {
             Point::Float(value) => (
@@ -237,7 +250,7 @@ pub(crate) fn request(samples: &[VectorSample], is_v2: bool) -> Vec<u8> {
             exemplars: &[],
         };
         match is_v2 {
-            true => v2.series(labels.iter(), points, None),
+            true => v2.series(labels.iter(), points, metadata),
             false => v1.series(labels.iter(), points),
         }
     }

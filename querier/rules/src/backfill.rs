@@ -65,7 +65,7 @@ pub struct Backfill {
 
 impl Backfill {
     /// Prepares to record `groups` over `range`, with up to `concurrency` queries at a time. Of `options`, it uses the
-    /// interval and the query offset.
+    /// interval, the query offset and the labels of metadata.
     pub async fn plan(
         server: Server,
         groups: &[GroupSpec],
@@ -230,6 +230,6 @@ impl Backfill {
 
 /// Writes and removes the `pending` samples, and returns their number.
 async fn flush(server: &Server, pending: &mut Vec<VectorSample>) -> anyhow::Result<u64> {
-    server.write(&server.tenant(), pending).await?;
+    server.write(&server.tenant(), pending, None).await?;
     Ok(std::mem::take(pending).len() as u64)
 }

@@ -9,7 +9,7 @@ use model::{
     tenant::{TENANT_HEADERS, Tenant},
     time::parse_duration,
 };
-use objstore::TlsConfig;
+use objstore::{GoogleTokens, TlsConfig};
 use querier::endpoint::discovery::{Discovery, Resolve, Targets};
 use reqwest::{
     RequestBuilder, Response, Url,
@@ -17,11 +17,19 @@ use reqwest::{
     redirect::Policy,
 };
 use serde::Deserialize;
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 /// The most bytes of an error response that are read.
 const ERROR_BYTES_MAX: usize = 1024;
 const ERROR_JSON_BYTES_MAX: usize = 1 << 20;
+
+const GOOGLE_READ_SCOPE: &str = "https://www.googleapis.com/auth/monitoring.read";
+const GOOGLE_WRITE_SCOPE: &str = "https://www.googleapis.com/auth/monitoring.write";
 
 /// Authentication and TLS settings, with the same YAML keys as in Prometheus's configuration.
 #[derive(Default, Deserialize)]
@@ -39,9 +47,19 @@ pub struct HttpConfig {
     enable_http2: Option<bool>,
     http_headers: BTreeMap<String, HeaderValues>,
     tls_config: TlsConfig,
+    google_iam: Option<GoogleIam>,
+    transport_config: BTreeMap<String, String>,
 }
 
 impl HttpConfig {
+    /// Makes the default scope of `google_iam` the one for writing.
+    pub(crate) fn for_writes(mut self) -> Self {
+        if let Some(google) = self.google_iam.as_mut().filter(|google| google.scopes.is_empty()) {
+            google.scopes.push(GOOGLE_WRITE_SCOPE.to_owned());
+        }
+        self
+    }
+
     /// Returns settings with the user and password of `url`.
     fn of_url(url: &Url) -> Self {
         let decode = |text: &str| {
@@ -61,7 +79,7 @@ impl HttpConfig {
     }
 }
 
-pub(crate) const HTTP_KEYS: [&str; 12] = [
+pub(crate) const HTTP_KEYS: [&str; 13] = [
     "basic_auth",
     "authorization",
     "bearer_token",
@@ -74,6 +92,7 @@ pub(crate) const HTTP_KEYS: [&str; 12] = [
     "enable_http2",
     "http_headers",
     "tls_config",
+    "google_iam",
 ];
 
 #[derive(Default, Deserialize)]
@@ -101,10 +120,28 @@ struct Authorization {
     credentials_file: String,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GoogleIam {
+    credentials_file: String,
+    scopes: Vec<String>,
+}
+
+impl GoogleIam {
+    fn tokens(&self, env: &Env) -> anyhow::Result<GoogleTokens> {
+        let file = Some(Path::new(&self.credentials_file)).filter(|_| !self.credentials_file.is_empty());
+        match self.scopes.is_empty() {
+            true => GoogleTokens::new(file, vec![GOOGLE_READ_SCOPE.to_owned()], env),
+            false => GoogleTokens::new(file, self.scopes.clone(), env),
+        }
+    }
+}
+
 /// An HTTP client with its credentials.
 pub struct Client {
     http: reqwest::Client,
     config: HttpConfig,
+    google: Option<GoogleTokens>,
     /// Names of the HTTP headers that carry the tenant ID.
     tenant_headers: Vec<HeaderName>,
     env: Env,
@@ -156,13 +193,22 @@ impl Client {
                 builder.no_proxy().proxy(proxy.headers(headers))
             }
         };
+        if !config.transport_config.is_empty() {
+            tracing::warn!(
+                "transport_config has no effect: connections are not tuned, and only whole requests time out"
+            );
+        }
+        let google = config.google_iam.as_ref().map(|google| google.tokens(env));
         let client = Self {
             http: builder.build()?,
+            google: google.transpose().context("google_iam")?,
             config,
             tenant_headers: TENANT_HEADERS.map(HeaderName::from_static).into(),
             env: env.clone(),
         };
-        client.authenticate(client.http.post("http://localhost")).map(drop)?;
+        client
+            .with_credentials(client.http.post("http://localhost"))
+            .map(drop)?;
         Ok(client)
     }
 
@@ -176,6 +222,7 @@ impl Client {
         let client = Self {
             http,
             config: HttpConfig::of_url(&url),
+            google: None,
             tenant_headers: TENANT_HEADERS.map(HeaderName::from_static).into(),
             env: env.clone(),
         };
@@ -215,8 +262,15 @@ impl Client {
         Some(tenant).filter(|_| tenant != default || (*default != Tenant::default() && !is_named()))
     }
 
-    /// Adds the credentials to a request. Credential files are read each time, so that they can be rotated.
-    fn authenticate(&self, request: RequestBuilder) -> anyhow::Result<RequestBuilder> {
+    async fn authenticate(&self, request: RequestBuilder) -> Result<RequestBuilder, String> {
+        let request = self.with_credentials(request).map_err(|error| format!("{error:#}"))?;
+        let Some(google) = &self.google else { return Ok(request) };
+        let token = google.get().await.map_err(|error| format!("google_iam: {error:#}"))?;
+        Ok(request.bearer_auth(token))
+    }
+
+    /// Adds the configured credentials to a request. Their files are read each time, so that they can be rotated.
+    fn with_credentials(&self, request: RequestBuilder) -> anyhow::Result<RequestBuilder> {
         let secret = |inline: &Secret, file: &str| match (inline.expose(), file) {
             (inline, "") => Ok(inline.to_owned()),
             ("", file) => Ok(config::read(&*self.env.fs, file.as_ref())?.trim().to_owned()),
@@ -248,6 +302,7 @@ impl Client {
         }
         let request = match (&*username, &*password, &*tokens[0], &*tokens[1]) {
             ("", "", "", "") => request,
+            _ if self.google.is_some() => bail!("give google_iam without basic_auth, authorization and bearer_token"),
             ("", "", "", token) if !authorization.r#type.is_empty() => {
                 add_header(
                     &mut headers,
@@ -269,9 +324,7 @@ impl Client {
         url: &str,
         build: impl FnOnce(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, String> {
-        let request = self
-            .authenticate(self.http.get(url))
-            .map_err(|error| format!("{error:#}"))?;
+        let request = self.authenticate(self.http.get(url)).await?;
         build(request).send().await.map_err(describe)
     }
 
@@ -283,8 +336,7 @@ impl Client {
         tenant: Option<&Tenant>,
         build: impl FnOnce(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, String> {
-        let request = self.authenticate(self.http.post(url));
-        let mut request = build(request.map_err(|error| format!("{error:#}"))?);
+        let mut request = build(self.authenticate(self.http.post(url)).await?);
         if let Some(tenant) = tenant.and_then(|tenant| HeaderValue::try_from(tenant.as_str()).ok()) {
             // These tenant headers replace any headers of the same name from the configuration.
             let named = self.tenant_headers.iter().map(|name| (name.clone(), tenant.clone()));
@@ -352,6 +404,13 @@ struct EndpointsConfig {
     path_prefix: String,
     timeout: String,
     api_version: String,
+    grpc_config: GrpcConfig,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GrpcConfig {
+    endpoint_addresses: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -421,6 +480,10 @@ impl EndpointsBuilder {
         ensure!(
             scheme == "http" || scheme == "https",
             "the scheme must be http or https"
+        );
+        ensure!(
+            config.grpc_config.endpoint_addresses.is_empty(),
+            "grpc_config is not supported; give the HTTP addresses of the queriers to static_configs"
         );
         ensure!(["", "v2"].contains(&&*config.api_version), "api_version must be v2");
         if config.file_sd_configs.iter().any(|sd| !sd.refresh_interval.is_empty()) {

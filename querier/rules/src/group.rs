@@ -18,6 +18,7 @@ pub(crate) use lag::Progress;
 use crate::{
     alerts::{Due, is_watchdog},
     backend::{self, Failure, Sink, Source, float},
+    metadata::Features,
     outage::{Lags, Outage},
     reads::Reads,
     spec::{GroupSpec, RuleSpec},
@@ -28,6 +29,7 @@ use model::{
     env::{Clock, Spawn},
     error::{ErrorKind, Warning, WarningKind},
     label::Labels,
+    metadata::Metadata,
     quota::{Lease, Quota, offload},
     rules::{AlertState, GroupStatus},
     sample::STALE_NAN,
@@ -71,6 +73,8 @@ pub struct Options {
     pub external_labels: Labels,
     /// `$externalURL` in templates.
     pub external_url: Arc<str>,
+    /// What becomes of the metadata of recording rules.
+    pub metadata: Features,
 }
 
 impl Default for Options {
@@ -84,6 +88,7 @@ impl Default for Options {
             catch_up: Duration::from_secs(3600),
             external_labels: Labels::empty(),
             external_url: "".into(),
+            metadata: Features::default(),
         }
     }
 }
@@ -178,6 +183,21 @@ struct Inputs {
     spec: Arc<GroupSpec>,
     context: Arc<Context>,
     services: Arc<Services>,
+}
+
+/// Output whose series all have the same metadata.
+struct Batch {
+    samples: Vec<VectorSample>,
+    metadata: Option<Metadata>,
+}
+
+impl Batch {
+    fn new(samples: Vec<VectorSample>) -> Self {
+        Self {
+            samples,
+            metadata: None,
+        }
+    }
 }
 
 /// The samples of a rule's query, and its warning if downsampled data may have made them wrong.
@@ -347,7 +367,8 @@ impl Group {
     pub(crate) async fn record(&self, rule: &RuleSpec, at: Timestamp) -> Result<Queried, Failure> {
         let mut memory = memory::RuleMemory::new(self.inputs.lease());
         let (samples, warning) = self.inputs.query_rule(rule, at).await?;
-        Ok((rule::named(&self.inputs, rule, samples, &mut memory)?.0, warning))
+        let (batches, _) = rule::named(&self.inputs, rule, samples, &mut memory)?;
+        Ok((batches.into_iter().flat_map(|batch| batch.samples).collect(), warning))
     }
 
     /// Returns a future that periodically resends the firing alerts, except watchdogs, until it is dropped. This stops
@@ -521,11 +542,16 @@ impl Inputs {
         backend::vector(value.await?)
     }
 
-    async fn write(&self, samples: &[VectorSample]) -> Result<(), Failure> {
-        match samples.is_empty() {
-            true => Ok(()),
-            false => self.context.sink.write(&self.tenant, samples).await,
+    /// Writes the batches. A permanent failure of one does not keep the others from being written.
+    async fn write(&self, batches: &[Batch]) -> Result<(), Failure> {
+        let mut outcome = Ok(());
+        for Batch { samples, metadata } in batches.iter().filter(|batch| !batch.samples.is_empty()) {
+            match self.context.sink.write(&self.tenant, samples, metadata.as_ref()).await {
+                Err(failure @ Failure::Temporary(_)) => return Err(failure),
+                written => outcome = outcome.and(written),
+            }
         }
+        outcome
     }
 
     async fn mark_stale(&self, series: Vec<Labels>, at: Timestamp) {
@@ -535,7 +561,7 @@ impl Inputs {
             .collect();
         // A failure is only logged. Writing a stale marker conflicts if another rule now writes the series, and a
         // series without a marker still ends after the lookback.
-        if let Err(error) = self.write(&markers).await {
+        if let Err(error) = self.write(&[Batch::new(markers)]).await {
             tracing::debug!(%error, "cannot write stale markers");
         }
     }

@@ -8,6 +8,7 @@
 
 pub mod backend;
 mod template;
+pub mod metadata;
 pub mod spec;
 mod alerts;
 mod reads;
@@ -29,4 +30,4 @@ pub mod unit_test;
 mod testing;
 
 pub use status::override_labels;
-pub use template::template_functions;
+pub use template::{LinkTemplate, template_functions};

@@ -7,6 +7,7 @@
 use crate::{
     alerts::{Notification, Validity},
     client::{self, Client, DISCOVERY_INTERVAL, Endpoints},
+    template::{LinkTemplate, expression_link},
 };
 use model::{
     admission::{Bounds, Gate},
@@ -27,7 +28,7 @@ use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     sync::{
-        Arc, OnceLock, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
@@ -59,14 +60,13 @@ pub struct NotifierSettings {
     pub relabel: Relabel,
     /// The base of each alert's `generatorURL`.
     pub external_url: String,
+    /// The template of links, for a ruler that behaves as Thanos's. Its external labels also override an alert's own.
+    pub thanos_link: Option<LinkTemplate>,
 }
 
 /// Queues and sends alerts.
 pub struct Notifier {
     settings: NotifierSettings,
-    /// The template for alert links, set by [`Self::behave_as_thanos`]. If set, external labels also override an
-    /// alert's own.
-    thanos_link: OnceLock<String>,
     targets: Mutex<BTreeMap<String, Arc<Target>>>,
     metrics: Metrics,
     quota: Arc<Quota>,
@@ -216,13 +216,6 @@ fn with_tenant(labels: &Labels, tenant: &Tenant) -> Labels {
     marked.with(&name, own)
 }
 
-/// Builds an alert's link from `template`, replacing `{{.Expr}}` with the URL-escaped expression taken from the graph
-/// page `link`.
-fn relink(link: &str, template: &str) -> String {
-    let expr = link.split(['?', '&']).find_map(|pair| pair.strip_prefix("g0.expr="));
-    template.replace("{{.Expr}}", expr.unwrap_or_default())
-}
-
 fn object(labels: &Labels) -> Value {
     labels.iter().collect()
 }
@@ -247,7 +240,6 @@ impl Notifier {
         let notifier = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             settings,
-            thanos_link: OnceLock::new(),
             targets: Mutex::default(),
             metrics,
             quota: Quota::new(env.memory(), Consumer::Rules, 0),
@@ -297,12 +289,6 @@ impl Notifier {
         self.metrics.queued.set(longest.unwrap_or(0) as i64);
     }
 
-    /// Switches to Thanos's behaviour: external labels override an alert's own, and each alert links to `template` with
-    /// `{{.Expr}}` replaced by its expression. Call this before sending the first alert.
-    pub fn behave_as_thanos(&self, template: &str) {
-        self.thanos_link.get_or_init(|| template.to_owned());
-    }
-
     /// The URLs that alerts are sent to.
     pub fn urls(&self) -> Vec<String> {
         self.targets.lock().keys().cloned().collect()
@@ -321,24 +307,31 @@ impl Notifier {
         self.targets.lock().values().map(delivery).collect()
     }
 
+    /// Returns an alert's link below the external URL. If its template fails, it links to the query page.
+    fn link(&self, tenant: &Tenant, alert: &Notification) -> String {
+        let page = || expression_link(&alert.expr, 1);
+        match &self.settings.thanos_link {
+            Some(template) => template.expand(&alert.expr, alert.starts_at).unwrap_or_else(|error| {
+                tracing::warn!(%tenant, ?error, "cannot expand the template of an alert's link");
+                page()
+            }),
+            None if *tenant == self.settings.default_tenant => page(),
+            None => format!("{}&g0.tenant={tenant}", page()),
+        }
+    }
+
     /// Queues alerts for every Alertmanager.
     pub fn send(&self, tenant: &Tenant, alerts: Vec<Notification>) {
         let settings = &self.settings;
         let targets: Vec<_> = self.targets.lock().values().cloned().collect();
         let mut idle = Vec::new();
         for alert in alerts {
-            let (mut labels, mut link) = match self.thanos_link.get() {
-                Some(template) => (
-                    alert.labels.overridden_by(&settings.external_labels),
-                    relink(&alert.link, template),
-                ),
-                None => (settings.external_labels.overridden_by(&alert.labels), alert.link),
+            let mut labels = match settings.thanos_link {
+                Some(_) => alert.labels.overridden_by(&settings.external_labels),
+                None => settings.external_labels.overridden_by(&alert.labels),
             };
             if *tenant != settings.default_tenant {
                 labels = with_tenant(&labels, tenant);
-                if link.contains("g0.expr=") && self.thanos_link.get().is_none() {
-                    link = format!("{link}&g0.tenant={tenant}");
-                }
             }
             let labels = labels.without(|name| settings.drop_labels.iter().any(|dropped| dropped == name));
             let Some(labels) = settings.relabel.apply(labels) else {
@@ -349,7 +342,7 @@ impl Notifier {
                 "annotations": object(&alert.annotations),
                 "startsAt": time(alert.starts_at),
                 "endsAt": time(alert.ends_at),
-                "generatorURL": format!("{}{link}", settings.external_url),
+                "generatorURL": format!("{}{}", settings.external_url, self.link(tenant, &alert)),
             });
             let validity = alert.validity;
             let queued = Arc::new(Queued { body, validity });

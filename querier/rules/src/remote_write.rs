@@ -3,6 +3,8 @@
 //! A write returns once its requests are synced to disk. They are sent in order for each tenant, and retried until the
 //! receiver accepts or permanently rejects them.
 
+mod history;
+mod form;
 mod destination;
 mod queue;
 #[cfg(test)]
@@ -12,9 +14,12 @@ pub use destination::{Destination, ParseRelabel};
 
 use crate::backend::{Failure, Sink};
 use anyhow::Context as _;
+use form::Described;
 use futures::future::{BoxFuture, join_all};
+use history::History;
 use model::{
     env::{Env, Fs},
+    metadata::Metadata,
     tenant::Tenant,
 };
 use prometheus_client::{
@@ -29,6 +34,7 @@ use std::{
     sync::Arc,
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// How receivers tell tenants apart.
 #[derive(Debug, Clone, Default)]
@@ -45,6 +51,7 @@ pub struct Tenancy {
 pub struct RemoteWrite {
     queues: Vec<Arc<Queue>>,
     shared: Arc<Shared>,
+    history: Mutex<History>,
     dropped: Counter,
 }
 
@@ -126,6 +133,7 @@ impl RemoteWrite {
             "dropped",
             "Writes that a destination with a full queue missed while another got them",
         );
+        let history = Mutex::new(History::new(destinations.iter().any(|to| to.form.is_classic), env));
         let open = || {
             env.fs.create_dir(dir)?;
             env.fs.sync_dir(dir.parent().unwrap_or(dir))?;
@@ -142,17 +150,18 @@ impl RemoteWrite {
         Ok(Arc::new(Self {
             queues,
             shared,
+            history,
             dropped,
         }))
     }
 
     /// Removes the samples whose tenant label names a tenant other than `tenant`, as local storage does. Returns an
     /// error if any were removed.
-    fn confine(&self, tenant: &Tenant, samples: &mut Vec<VectorSample>) -> Result<(), Failure> {
+    fn confine(&self, tenant: &Tenant, samples: &mut Vec<Described>) -> Result<(), Failure> {
         let (Some(name), mut outcome) = (&self.shared.tenancy.series_label, Ok(())) else {
             return Ok(());
         };
-        samples.retain(|sample| {
+        samples.retain(|(sample, _)| {
             let other = sample.labels.get(name).filter(|owner| *owner != tenant.as_str());
             if let (Some(other), Ok(())) = (other, &outcome) {
                 let metric = sample.labels.metric_name();
@@ -166,12 +175,18 @@ impl RemoteWrite {
 }
 
 impl Sink for RemoteWrite {
-    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        samples: &'a [VectorSample],
+        metadata: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let (mut outcome, mut errors) = (Ok(()), Vec::new());
+            let outgoing = self.history.lock().note(tenant, samples, metadata);
             for queue in &self.queues {
-                let mut samples = queue.destination.shape(samples);
-                outcome = outcome.and(self.confine(tenant, &mut samples));
+                let (mut samples, shaped) = queue.destination.shape(&outgoing);
+                outcome = outcome.and(shaped).and(self.confine(tenant, &mut samples));
                 for body in queue.destination.bodies(&samples) {
                     if let Err(error) = queue.append(tenant, body).await {
                         errors.push((&queue.destination.name, error));

@@ -1,9 +1,10 @@
 //! Parses and validates rule files.
 
-use crate::template;
+use crate::{metadata::Description, template};
 use config::{Error, Node};
 use model::{
     label::{Labels, METRIC_NAME},
+    metadata::{Metadata, MetricType, TYPE_LABEL, UNIT_LABEL},
     time::parse_duration,
 };
 use promql::ast::ParserOptions;
@@ -30,6 +31,7 @@ const RULE_KEYS: &[&str] = &[
     "keep_firing_for",
     "labels",
     "annotations",
+    "metadata",
 ];
 
 /// The size limits of a file's rules and of a stored group, after expansion. Aliases and group labels can make the
@@ -84,14 +86,19 @@ pub(crate) struct RuleSpec {
     /// The group's labels, overridden by the rule's own. An empty value removes the label from the output.
     pub(crate) labels: Pairs,
     pub(crate) alerting: Option<AlertingSpec>,
+    pub(crate) description: Description,
     matcher_count: usize,
 }
 
 impl RuleSpec {
-    /// Yields the length in bytes of each label and annotation, name and value together.
+    /// Yields the length in bytes of each label and annotation, name and value together, and that of any metadata.
     fn pair_lengths(&self) -> impl Iterator<Item = usize> {
         let annotations = self.alerting.iter().flat_map(|alerting| &alerting.annotations);
-        (self.labels.iter().chain(annotations)).map(|(name, value)| name.len() + value.len())
+        let Metadata { unit, help, .. } = &self.description.declared;
+        let metadata = Some(unit.len() + help.len()).filter(|length| *length > 0);
+        (self.labels.iter().chain(annotations))
+            .map(|(name, value)| name.len() + value.len())
+            .chain(metadata)
     }
 
     /// Returns the memory of the loaded rule. Texts count several times, because the status and the selectors hold
@@ -134,8 +141,22 @@ impl GroupSpec {
                 .for_each(|keys| keys.retain(|_, value| !value.is_null()));
             object
         };
+        let metadata = |Metadata { kind, unit, help, .. }: &Metadata| {
+            let kind = if *kind == MetricType::Unknown {
+                ""
+            } else {
+                kind.as_str()
+            };
+            let given = [("type", kind), ("unit", unit), ("help", help)]
+                .into_iter()
+                .filter(|(_, text)| !text.is_empty());
+            Some(Value::from_iter(given)).filter(|metadata| *metadata != json!({}))
+        };
         let rule = |rule: &Arc<RuleSpec>| match &rule.alerting {
-            None => json!({"record": rule.name, "expr": rule.expr, "labels": rule.labels}),
+            None => without_nulls(json!({
+                "record": rule.name, "expr": rule.expr, "labels": rule.labels,
+                "metadata": metadata(&rule.description.declared),
+            })),
             Some(alerting) => without_nulls(json!({
                 "alert": rule.name, "expr": rule.expr, "labels": rule.labels, "annotations": alerting.annotations,
                 "for": duration(alerting.hold_ms), "keep_firing_for": duration(alerting.keep_firing_ms),
@@ -351,6 +372,18 @@ fn parse_rule(node: &Node, group_labels: &Pairs, options: ParserOptions) -> Resu
     if labels.contains_key(METRIC_NAME) {
         return Err(node.error(format_args!("rule {name:?}: invalid label name {METRIC_NAME}")));
     }
+    for label in [TYPE_LABEL, UNIT_LABEL] {
+        if labels.remove(label).is_some() {
+            tracing::warn!(
+                rule = name,
+                "the label {label} has no effect: only the metadata of a recording rule sets it"
+            );
+        }
+    }
+    let metadata = node.get("metadata");
+    if is_alert && !metadata.is_blank() {
+        return Err(metadata.error(format_args!("alerting rule {name:?} cannot have metadata")));
+    }
     let alerting = AlertingSpec {
         hold_ms: duration(&node.get("for"))?.unwrap_or(0),
         keep_firing_ms: duration(&node.get("keep_firing_for"))?.unwrap_or(0),
@@ -368,6 +401,7 @@ fn parse_rule(node: &Node, group_labels: &Pairs, options: ParserOptions) -> Resu
         matcher_count: parsed.selectors().iter().map(Vec::len).sum(),
         labels,
         alerting: is_alert.then_some(alerting),
+        description: Description::parse(&metadata, &parsed)?,
     })
 }
 

@@ -1,4 +1,4 @@
-//! Go templates in the labels and annotations of alerts.
+//! Go templates in the labels, annotations and links of alerts.
 //!
 //! Tenants write these templates, so this implementation limits their execution steps and memory; see
 //! `docs/reference/templates.md`. Each module declared here imports only from the modules declared before it.
@@ -17,17 +17,22 @@ mod lex;
 mod syntax;
 mod parse;
 mod evaluate;
+mod link;
 mod worker;
 mod expansion;
 /// Returns the names of the functions that templates may call.
 pub fn template_functions() -> Vec<&'static str> {
-    Vec::from_iter(functions::FUNCTIONS.iter().map(|function| function.name))
+    let all = functions::FUNCTIONS
+        .iter()
+        .filter(|function| functions::Dialect::Alert.has(function));
+    Vec::from_iter(all.map(|function| function.name))
 }
 
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use expansion::{Expander, Expansion, Setting};
+pub use link::LinkTemplate;
 pub(crate) use strings::expression_link;
 
 use std::{
@@ -73,7 +78,9 @@ impl Templates {
 pub(crate) fn check(text: &str) -> Result<(), String> {
     match is_literal(text) {
         true => Ok(()),
-        false => parse::parse(text).map(drop).map_err(|error| abbreviated(error, 1024)),
+        false => parse::parse(text, functions::Dialect::Alert)
+            .map(drop)
+            .map_err(|error| abbreviated(error, 1024)),
     }
 }
 

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env, Rng, memory::MemoryFs, testing::TestSpawn},
     error::ErrorKind,
+    metadata::Metadata,
     tenant::Tenant,
     time::Timestamp,
 };
@@ -80,6 +81,8 @@ pub(crate) struct Site {
     pub(crate) storage: Arc<Storage>,
     pub(crate) time: Arc<Time>,
     pub(crate) sent: Mutex<Vec<Notification>>,
+    /// The metadata of each write that had some.
+    pub(crate) metadata: Mutex<Vec<Metadata>>,
     /// Labels that are added to every written series.
     pub(crate) added: Mutex<Vec<(&'static str, &'static str)>>,
     faults: Mutex<Faults>,
@@ -91,6 +94,7 @@ impl Site {
             storage: Storage::new(Default::default()),
             time: Time::new(),
             sent: Mutex::default(),
+            metadata: Mutex::default(),
             added: Mutex::default(),
             faults: Mutex::new(Box::new(|_, _| None)),
         })
@@ -139,12 +143,18 @@ impl Source for Site {
 }
 
 impl Sink for Site {
-    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        samples: &'a [VectorSample],
+        metadata: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         let mut samples = samples.to_vec();
+        self.metadata.lock().extend(metadata.cloned());
         for (name, value) in self.added.lock().iter() {
             (samples.iter_mut()).for_each(|sample| sample.labels = sample.labels.with(name, value));
         }
-        Box::pin(async move { self.storage.write(tenant, &samples).await })
+        Box::pin(async move { self.storage.write(tenant, &samples, metadata).await })
     }
 }
 

@@ -8,6 +8,7 @@ use crate::{
     backend::{self, Failure, Sink, Source},
     files,
     group::{Context, Group, Options},
+    metadata::Features,
     spec::{self, GroupSpec, duration, labels_of, pairs},
 };
 use anyhow::{Context as _, bail, ensure};
@@ -17,6 +18,7 @@ use input::Input;
 use model::{
     env::Env,
     label::Labels,
+    metadata::Metadata,
     rules::AlertState,
     sample::{HistogramSample, SampleBuffer},
     tenant::Tenant,
@@ -120,7 +122,12 @@ impl Source for Storage {
 }
 
 impl Sink for Storage {
-    fn write<'a>(&'a self, _: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        _: &'a Tenant,
+        samples: &'a [VectorSample],
+        _: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let mut outcome = Ok(());
             for sample in samples {
@@ -140,6 +147,7 @@ struct Suite<'a> {
     evaluation_interval: i64,
     fuzzy: bool,
     options: EngineOptions,
+    metadata: Features,
     env: &'a Env,
 }
 
@@ -148,6 +156,7 @@ pub async fn run(
     path: &Path,
     selected: &dyn Fn(&str) -> bool,
     options: &EngineOptions,
+    metadata: Features,
     env: &Env,
 ) -> anyhow::Result<Vec<String>> {
     let (root, ignored) = Node::parse_lenient(&config::read(&*env.fs, path)?)?;
@@ -193,6 +202,7 @@ pub async fn run(
             subquery_step_ms: evaluation_interval,
             ..options.clone()
         },
+        metadata,
         env,
     };
     let mut failures = Vec::new();
@@ -264,6 +274,7 @@ impl Suite<'_> {
             external_url: test.get("external_url").text()?.into(),
             interval: std::time::Duration::from_millis(self.evaluation_interval as u64),
             catch_up: std::time::Duration::ZERO,
+            metadata: self.metadata,
             ..Options::default()
         };
         let context = Arc::new(Context {

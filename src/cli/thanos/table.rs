@@ -113,14 +113,17 @@ pub(super) const ROWS: &[Row] = &[
     Row("receive", "receive.hashrings-file-refresh-interval receive.limits-config-reload-timer", RELOADS),
     Row("receive query", "receive.grpc-compression grpc-compression", Warn(&["none"], "gRPC calls are not compressed, so traffic to and from Thanos components may grow")),
     Row("receive", "receive-forward-timeout", Warn(&["5s"], "a Thanos receiver always gets 5 s to store a copy")),
+    Row("receive", "receive.multi-tenant-writes?", Unnecessary("such writes are always accepted, and Thanos receivers get one request per tenant")),
+    Row("receive", "receive.retry-after-backoff receive.retry-after-jitter", Warn(&[], "Narthex chooses the Retry-After of each refusal itself")),
     Row("receive", "receive.forward.async-workers receive.grpc-service-config \
         receive-forward-max-backoff receive.artificial-max-delay receive.lazy-retrieval-max-buffered-responses \
         tsdb.allow-overlapping-blocks? tsdb.out-of-order.cap-max tsdb.write-queue-size tsdb.memory-snapshot-on-shutdown? \
-        tsdb.head.expanded-postings-cache-size tsdb.block.expanded-postings-cache-size", TUNING),
+        tsdb.block-reload-interval writer.intern? tsdb.head.expanded-postings-cache-size tsdb.block.expanded-postings-cache-size", TUNING),
     Row("receive rule sidecar", "shipper.skip-corrupted-blocks?", Unnecessary("uploads go on past a damaged block")),
     Row("receive rule", "label", Custom("The same; a quoted value may hold commas and Go's escapes", |line, flag| values::label(line, flag, "label"))),
     Row("receive rule", "tsdb.retention", Custom("`--retention` without a bucket; with one, the bucket is served", values::local_retention)),
     Row("receive rule", "tsdb.block-duration tsdb.min-block-duration tsdb.max-block-duration", Warn(&["2h"], "blocks span two hours, and samples reach the bucket only with their block")),
+    Row("receive rule compact", "tsdb.float-chunk-encoding compact.float-chunk-encoding", Unnecessary("Narthex reads both encodings, and chooses for itself which to write")),
     Row("receive rule", "tsdb.no-lockfile?", Warn(OFF, "Narthex locks its own directory, and cannot detect a Thanos that runs without a lock; stop Thanos first")),
     Row("receive rule", "tsdb.wal-compression? tsdb.enable-native-histograms? shipper.allow-out-of-order-uploads?", TUNING),
 
@@ -199,7 +202,8 @@ pub(super) const ROWS: &[Row] = &[
     Row("rule", "query.http-method", Refuse(&["POST"], "queries are always sent with POST")),
     Row("rule", "shipper.meta-file-name", Refuse(&["thanos.shipper.json"], "rename the file to thanos.shipper.json and remove the flag")),
     Row("rule upload-blocks", "shipper.upload-compacted?", Warn(&["true"], "all blocks are uploaded, compacted ones too")),
-    Row("rule", "alert.query-template", Custom("`--compat.alert-template`; actions other than `{{.Expr}}` are refused", values::alert_template)),
+    Row("rule", "alert.query-template", Custom("`--compat.alert-template`", values::alert_template)),
+    Row("rule", "rule-queue-capacity", Warn(&["10000"], "each Alertmanager has a queue of 100,000 alerts for each tenant")),
     Row("rule", "query.sd-interval query.sd-dns-interval alertmanagers.sd-dns-interval", RELOADS),
     Row("rule", "query.only-prometheus-params?", Rename("compat.only-prometheus-params")),
     Row("rule", "rule-concurrent-evaluation", Warn(&["1"], "the rules of a group run in order; split a slow group, and see --rule.concurrency")),

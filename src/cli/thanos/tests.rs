@@ -71,6 +71,9 @@ fn thanos_command_lines_translate_to_the_expected_native_flags() {
         ("query --query.enforce-tenancy --deduplication.func=chain --query.metadata.default-time-range=1h", format!("query --compat.enforce-tenancy=true --query.dedup=gaps --compat.lookup-range=1h {ANY}")),
         ("query-frontend --query-frontend.org-id-header=X-User --http.address=:1", "query-frontend --http.address=:1 --query-range.align-range-with-step=true --compat.lookup-range=24h".into()),
         ("query --query.max-concurrent=0 --query.lookback-delta=0s", format!("query {ANY}")),
+        ("compact --compact.float-chunk-encoding xor2", "compact --http.address=0.0.0.0:10902".into()),
+        ("rule --rule-queue-capacity=5 --tsdb.float-chunk-encoding=xor2 --enable-feature=metadata-wal-records,st-storage", format!("rule --enable-feature=metadata-wal-records --enable-feature=st-storage {ANY}")),
+        ("receive --receive.multi-tenant-writes --receive.retry-after-backoff 3s --receive.retry-after-jitter=0.2 --tsdb.block-reload-interval=1s --http.address=:1", "receive --http.address=:1".into()),
         ("compact --web.disable", "compact --http.data-api=false --http.address=0.0.0.0:10902".into()),
         ("tools bucket --objstore.config-file b ls -o wide", "tools bucket ls --objstore.config-file=b --output=table".into()),
         ("tools bucket rewrite --id=01MASTC0JKGJ9H1CPTP6675MBX --no-dry-run --delete-blocks", "tools bucket rewrite --id=01MASTC0JKGJ9H1CPTP6675MBX --no-dry-run --rewrite.semantics=thanos".into()),
@@ -225,7 +228,6 @@ fn unsupported_data_or_security_flags_fail_with_a_suggested_alternative() {
         ("sidecar --reloader.method=signal", "--web.enable-lifecycle"),
         ("store --data-dir", "needs a value"),
         ("store --objstore-parquet.config-file=p", "remove the flag"),
-        ("rule --alert.query-template={{.Other}}", "{{.Expr}}"),
         (
             "tools bucket verify --repair --issues=duplicated_compaction",
             "compactor",

@@ -94,7 +94,7 @@ pub(super) fn external_prefix(line: &mut Line, flag: &Flag) -> Result<()> {
 }
 
 pub(super) fn features(line: &mut Line, flag: &Flag) -> Result<()> {
-    for name in flag.value.split(',').filter(|name| !name.is_empty()) {
+    for name in flag.value.split(',').map(str::trim).filter(|name| !name.is_empty()) {
         match name {
             "metric-names-filter" | "query-pushdown" => line.notes.push(format!("the feature {name} is unnecessary")),
             _ => line.set(&flag.name, name),
@@ -277,13 +277,9 @@ pub(super) fn label(line: &mut Line, flag: &Flag, native: &str) -> Result<()> {
     Ok(())
 }
 
+/// An empty template counts too: it links to `--alert.query-url` itself.
 pub(super) fn alert_template(line: &mut Line, flag: &Flag) -> Result<()> {
-    let template = flag.value.replace("{{ .Expr }}", "{{.Expr}}");
-    ensure!(
-        !template.replace("{{.Expr}}", "").contains("{{"),
-        "only {{{{.Expr}}}} is expanded; write the rest as text"
-    );
-    line.set("compat.alert-template", &template);
+    line.set("compat.alert-template", &flag.value);
     Ok(())
 }
 

@@ -74,6 +74,7 @@ impl Flags {
         let options = Options {
             interval: self.eval_interval,
             query_offset: self.rule_query_offset,
+            metadata: self.files.metadata(),
             ..Options::default()
         };
         let mut backfill = Backfill::plan(server, &groups, options, range, self.concurrency.into()).await?;

@@ -3,6 +3,8 @@
 mod account;
 mod emulator;
 
+pub use account::GoogleTokens;
+
 use super::{
     Opened,
     client::Connector,
@@ -24,7 +26,7 @@ use object_store::{
 };
 use serde::Deserialize;
 use serde_json::Value;
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 /// The `config` section for `type: GCS`.
 #[derive(Debug, Default, Deserialize)]
@@ -85,7 +87,12 @@ pub(super) fn open(config: &GcsConfig, variables: &Variables, env: &Env) -> anyh
         }
         builder = match json["type"].as_str() {
             None | Some("service_account") => builder.with_service_account_key(account.expose()),
-            _ => builder.with_credentials(account::provider(json, clients.credentials.clone(), env)?),
+            _ => builder.with_credentials(account::provider(
+                json,
+                vec![account::CLOUD_SCOPE.to_owned()],
+                clients.credentials.clone(),
+                env,
+            )?),
         };
     }
     let builder = builder
@@ -121,15 +128,5 @@ fn default_account(
     if has_account || variables.get("GOOGLE_BEARER_TOKEN").is_some() {
         return Ok(None);
     }
-    let named = variables.get("GOOGLE_APPLICATION_CREDENTIALS");
-    ensure!(
-        !named.is_some_and(|path| path.contains('"')),
-        "GOOGLE_APPLICATION_CREDENTIALS must be a path, not JSON"
-    );
-    let usual = variables.in_home(".config/gcloud/application_default_credentials.json");
-    let path = named
-        .map(PathBuf::from)
-        .or(usual.filter(|path| env.fs.size(path).is_ok()));
-    path.map(|path| config::read(&*env.fs, &path).map(Secret::from))
-        .transpose()
+    account::default_file(variables, env)
 }

@@ -22,6 +22,7 @@ mod s3;
 
 use anyhow::{Context, anyhow, bail};
 pub use builder::http_client;
+pub use gcs::GoogleTokens;
 pub use in_use::{Certificates, certificates_in_use, set_certificates_in_use};
 pub use proxy::proxy_except;
 pub use tls::{TlsConfig, accept_any_name, accept_any_server};

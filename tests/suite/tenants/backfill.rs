@@ -5,6 +5,7 @@ use futures::future::BoxFuture;
 use model::{
     histogram::{Histogram, Span},
     label::Labels,
+    metadata::Metadata,
     tenant::Tenant,
     time::TimeRange,
 };
@@ -52,9 +53,14 @@ const DERIVED: &str = "groups:
 ";
 
 impl Sink for Server {
-    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        samples: &'a [VectorSample],
+        _: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            for body in backend::requests(samples) {
+            for body in backend::requests(samples, None) {
                 let request = self.post(&format!("/t/{tenant}/api/v1/write"), "");
                 assert_eq!(status(request.body(snappy(&body))).await, 204);
             }
@@ -174,7 +180,7 @@ async fn resumed_and_repeated_backfill_equals_live_evaluation() {
     // In the tenant `filled`, the rules start only at the end.
     for (tenant, first) in [("live", 0), ("filled", STEPS)] {
         let tenant = Tenant::new(tenant).unwrap();
-        Sink::write(&*server, &tenant, &history(begin)).await.unwrap();
+        Sink::write(&*server, &tenant, &history(begin), None).await.unwrap();
         let mut groups = [INPUTS, DERIVED].map(|text| {
             let spec = rules::spec::parse_file("live.yml", text, Default::default())
                 .unwrap()
@@ -261,7 +267,9 @@ impl Site {
             value: Point::Float(1.0),
         };
         let samples = Vec::from_iter(times.iter().map(sample));
-        Sink::write(&self.server, &Tenant::default(), &samples).await.unwrap();
+        Sink::write(&self.server, &Tenant::default(), &samples, None)
+            .await
+            .unwrap();
     }
 
     /// Backfills a group from `start` to the end of minute 5. `MINUTE` in an expression is the evaluation's minute.

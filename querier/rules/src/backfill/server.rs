@@ -14,6 +14,7 @@ use model::{
     error::ErrorKind,
     label::{Labels, METRIC_NAME},
     matcher::{MatchOp, Matcher},
+    metadata::Metadata,
     sample::is_stale,
     tenant::Tenant,
     time::{TimeRange, Timestamp},
@@ -204,9 +205,14 @@ impl Server {
 }
 
 impl Sink for Server {
-    fn write<'a>(&'a self, _tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        _tenant: &'a Tenant,
+        samples: &'a [VectorSample],
+        _: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            for body in backend::requests(samples) {
+            for body in backend::requests(samples, None) {
                 let body = Bytes::from(snappy(&body));
                 let build = |request| protobuf(request, body.clone()).header("x-narthex-tenant-bound", "true");
                 match self

@@ -379,9 +379,9 @@ impl CatchUp {
         let (inputs, interval, spec) = (&self.inputs, self.inputs.interval_ms(), &attempt.rule.spec);
         let (_slot, previous, memory) = (self.slot().await, attempt.previous.take(), &mut attempt.memory);
         memory.settle(previous.iter().flat_map(|(_, series)| series).map(series_bytes).sum());
-        let (samples, current) = record(inputs, spec, time, memory).await?;
-        inputs.write(&samples).await?;
-        drop(samples);
+        let (batches, current) = record(inputs, spec, time, memory).await?;
+        inputs.write(&batches).await?;
+        drop(batches);
         let before = match previous {
             Some((at, series)) if at == time - interval => series,
             _ => {

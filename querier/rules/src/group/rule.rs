@@ -1,7 +1,7 @@
 //! Evaluates one rule, and keeps its state between evaluations.
 
 use super::{
-    Counts, GAP_MIN_MS, Inputs,
+    Batch, Counts, GAP_MIN_MS, Inputs,
     backlog::Backlog,
     memory::{RuleMemory, alert_bytes, series_bytes},
     milliseconds,
@@ -13,10 +13,11 @@ use crate::{
     backend::Failure,
     reads::Reads,
     spec::{RuleSpec, labels_of},
-    template::{Expansion, Setting, Templates, expression_link},
+    template::{Expansion, Setting, Templates},
 };
 use model::{
     label::{Labels, METRIC_NAME},
+    metadata::{Metadata, MetricType, TYPE_LABEL, UNIT_LABEL},
     rules::{Alert, AlertingStatus, RuleStatus},
     time::Timestamp,
 };
@@ -56,22 +57,23 @@ pub(super) struct Rule {
 }
 
 /// A rule's output samples, and the set of their label sets.
-type Output = (Vec<VectorSample>, HashSet<Labels>);
+type Output = (Vec<Batch>, HashSet<Labels>);
 
-fn output(samples: Vec<VectorSample>) -> Result<Output, Failure> {
-    let series: HashSet<Labels> = samples.iter().map(|sample| sample.labels.clone()).collect();
-    match series.len() < samples.len() {
+fn output(batches: Vec<Batch>) -> Result<Output, Failure> {
+    let samples = || batches.iter().flat_map(|batch| &batch.samples);
+    let series: HashSet<Labels> = samples().map(|sample| sample.labels.clone()).collect();
+    match series.len() < samples().count() {
         true => Err(Failure::permanent(
             "vector contains metrics with the same labelset after applying rule labels".to_owned(),
         )),
-        false => Ok((samples, series)),
+        false => Ok((batches, series)),
     }
 }
 
 /// Charges `memory` for the query result `samples`, and for the copy of it that gets the rule's name and labels.
 fn charge(samples: &[VectorSample], spec: &RuleSpec, memory: &mut RuleMemory) -> Result<(), Failure> {
     let labels = spec.labels.iter().map(|(name, value)| name.len() + value.len());
-    let added = spec.name.len() + labels.sum::<usize>();
+    let added = spec.name.len() + spec.description.declared.unit.len() + labels.sum::<usize>();
     memory.grow(
         samples
             .iter()
@@ -94,24 +96,45 @@ pub(super) async fn record(
 pub(super) fn named(
     inputs: &Inputs,
     spec: &RuleSpec,
-    mut samples: Vec<VectorSample>,
+    samples: Vec<VectorSample>,
     memory: &mut RuleMemory,
 ) -> Result<Output, Failure> {
     charge(&samples, spec, memory)?;
-    for sample in &mut samples {
-        let named = sample.labels.with(METRIC_NAME, &spec.name);
-        sample.labels = (spec.labels.iter()).fold(named, |labels, (name, value)| labels.with(name, value));
-    }
     inputs.check_limit(samples.len(), "series")?;
-    output(samples)
+    let (features, mut batches) = (inputs.context.options.metadata, Vec::<Batch>::new());
+    for sample in samples {
+        let (kind, unit) = spec.description.type_and_unit(&sample, features);
+        let typed = match kind {
+            _ if !features.is_labelled => [(TYPE_LABEL, ""), (UNIT_LABEL, "")],
+            MetricType::Unknown => [(TYPE_LABEL, ""), (UNIT_LABEL, unit)],
+            kind => [(TYPE_LABEL, kind.as_str()), (UNIT_LABEL, unit)],
+        };
+        let changed = (typed.into_iter()).filter(|(name, value)| sample.labels.get(name).unwrap_or_default() != *value);
+        let own = spec.labels.iter().map(|(name, value)| (&**name, &**value));
+        let named = sample.labels.with(METRIC_NAME, &spec.name);
+        let labels = (own.chain(changed)).fold(named, |labels, (name, value)| labels.with(name, value));
+        let is_alike = |batch: &Batch| (batch.metadata.iter()).all(|other| other.kind == kind && other.unit == unit);
+        let index = batches.iter().position(is_alike).unwrap_or_else(|| {
+            let metadata = Metadata {
+                kind,
+                unit: unit.to_owned(),
+                ..spec.description.declared.clone()
+            };
+            batches.push(Batch {
+                samples: Vec::new(),
+                metadata: Some(metadata).filter(|metadata| features.is_written && *metadata != Metadata::default()),
+            });
+            batches.len() - 1
+        });
+        batches[index].samples.push(VectorSample { labels, ..sample });
+    }
+    output(batches)
 }
 
 /// Sends the alerts of a rule that are due at `at`.
 pub(super) fn notify(inputs: &Inputs, spec: &RuleSpec, alerts: &Mutex<Alerts>, due: Due, at: Timestamp) {
     let resend_ms = milliseconds(inputs.context.options.resend_delay);
-    let due = (alerts.lock()).due(due, at, resend_ms, inputs.interval_ms(), || {
-        expression_link(&spec.formatted, 1)
-    });
+    let due = (alerts.lock()).due(due, at, resend_ms, inputs.interval_ms(), &spec.formatted);
     if !due.is_empty() {
         (inputs.context.notify)(&inputs.tenant, due);
     }
@@ -273,7 +296,7 @@ impl Rule {
             tracing::warn!(%tenant, ?file, ?group, ?rule, ?warning, "rule result may be wrong");
         }
         self.warning = warning;
-        let (samples, current) = match &rule.alerting {
+        let (batches, current) = match &rule.alerting {
             Some(spec) => {
                 let evaluation = Evaluation {
                     inputs,
@@ -281,23 +304,23 @@ impl Rule {
                     spec,
                     at,
                 };
-                output(self.alert(evaluation, samples, timeouts).await?)?
+                output(vec![Batch::new(self.alert(evaluation, samples, timeouts).await?)])?
             }
             None => named(inputs, &rule, samples, &mut self.memory)?,
         };
         if std::mem::take(&mut self.is_previous_unknown) && self.is_read && *timeouts == 0 {
             self.recall_previous(inputs, at, timeouts).await;
         }
-        let outcome = inputs.write(&samples).await;
+        let outcome = inputs.write(&batches).await;
         if let Err(failure @ Failure::Temporary(_)) = outcome {
             return Err(failure);
         }
         let ended: Vec<_> = self.previous.difference(&current).cloned().collect();
         inputs.mark_stale(ended.clone(), at).await;
         (self.previous, self.ended) = (current, ended.clone());
-        let is_in_transit = !(samples.is_empty() && ended.is_empty() || inputs.is_delivered());
+        let is_in_transit = !(self.previous.is_empty() && ended.is_empty() || inputs.is_delivered());
         let written = is_in_transit.then(|| Written {
-            series: samples.into_iter().map(|sample| sample.labels).collect(),
+            series: self.previous.iter().cloned().collect(),
             rule,
             ended,
         });

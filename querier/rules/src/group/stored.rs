@@ -7,6 +7,7 @@ use model::{
     external::TENANT_LABEL,
     label::{Labels, METRIC_NAME},
     matcher::Matcher,
+    metadata::{TYPE_LABEL, UNIT_LABEL},
     time::Timestamp,
 };
 use promql::value::Point;
@@ -183,5 +184,7 @@ impl Stored {
 }
 
 fn key(labels: &Labels, inputs: &Inputs) -> Labels {
-    labels.without(|name| name == METRIC_NAME || RECEIVER_LABELS.contains(&name) || inputs.is_overwritten(name))
+    // Stored alerts may have a type and a unit, which earlier releases and Thanos 0.42 leave on them.
+    let is_metadata = |name: &str| [METRIC_NAME, TYPE_LABEL, UNIT_LABEL].contains(&name);
+    labels.without(|name| is_metadata(name) || RECEIVER_LABELS.contains(&name) || inputs.is_overwritten(name))
 }

@@ -1,6 +1,7 @@
 //! Restarts, outages and reloads of a group. One step is one minute.
 
 mod gaps;
+mod metadata;
 
 use super::*;
 use crate::{
@@ -50,8 +51,13 @@ impl Source for World {
 }
 
 impl Sink for World {
-    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
-        unless(&self.writes_fail, self.storage.write(tenant, samples))
+    fn write<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        samples: &'a [VectorSample],
+        metadata: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        unless(&self.writes_fail, self.storage.write(tenant, samples, metadata))
     }
 }
 

@@ -1,14 +1,17 @@
 //! The `remote_write` section of a Prometheus configuration.
 
+use super::{
+    form::{Described, Form},
+    history::Outgoing,
+};
 use crate::{
     backend::{self, Failure},
-    client::{self, Client, HTTP_KEYS},
+    client::{self, Client, HTTP_KEYS, HttpConfig},
     spec::duration,
 };
 use anyhow::{Context as _, bail, ensure};
 use config::{Node, Secret};
 use model::{backoff::Backoff, env::Env, label::Labels, relabel::Relabel, tenant::Tenant};
-use promql::value::{Point, VectorSample};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,6 +22,8 @@ const KEYS: &[&str] = &[
     "remote_timeout",
     "write_relabel_configs",
     "protobuf_message",
+    "mode",
+    "convert_nhcb_to_classic",
     "send_native_histograms",
     "send_exemplars",
     "metadata_config",
@@ -29,7 +34,7 @@ const KEYS: &[&str] = &[
 
 /// Authentication methods that are not supported. They are rejected, because ignoring them would send requests without
 /// their credentials.
-const UNSUPPORTED_KEYS: &[&str] = &["sigv4", "azuread", "google_iam", "oauth2"];
+const UNSUPPORTED_KEYS: &[&str] = &["sigv4", "azuread", "oauth2"];
 
 const QUEUE_KEYS: &[&str] = &[
     "max_shards",
@@ -41,6 +46,7 @@ const QUEUE_KEYS: &[&str] = &[
     "min_shards",
     "batch_send_deadline",
     "sample_age_limit",
+    "shard_by_labels",
 ];
 
 /// Headers that the client sets on every request, and that therefore must not appear in the configured `headers`.
@@ -59,13 +65,12 @@ pub struct Destination {
     pub(super) name: String,
     /// Identifies this destination's on-disk queue across restarts.
     pub(super) id: u64,
-    pub(super) is_v2: bool,
+    pub(super) form: Form,
     pub(super) concurrency: usize,
     url: Secret,
     headers: HeaderMap,
     labels: Labels,
     relabel: Relabel,
-    sends_histograms: bool,
     series_max: usize,
     pub(super) backoff: Backoff,
     retries_429: bool,
@@ -99,7 +104,7 @@ fn warn_of_unused(entry: &Node, name: &str) -> anyhow::Result<()> {
         (
             "metadata_config",
             or(metadata.get("send"), !metadata.is_blank())?,
-            "rules produce no metadata",
+            "the metadata of rules is sent with their samples, by remote write 2.0",
         ),
         (
             "round_robin_dns",
@@ -116,6 +121,11 @@ fn warn_of_unused(entry: &Node, name: &str) -> anyhow::Result<()> {
             "queue_config.min_shards",
             is_set("min_shards")?,
             "each tenant sends one request at a time",
+        ),
+        (
+            "queue_config.shard_by_labels",
+            !queue.get("shard_by_labels").decode::<Vec<String>>()?.is_empty(),
+            "a request holds the output of one rule",
         ),
         (
             "queue_config.batch_send_deadline",
@@ -195,29 +205,18 @@ impl Destination {
             ),
             name => (name.to_owned(), name.to_owned()),
         };
-        let (queue, message, rules) = (
-            entry.get("queue_config"),
-            entry.get("protobuf_message"),
-            entry.get("write_relabel_configs"),
-        );
+        let (queue, rules) = (entry.get("queue_config"), entry.get("write_relabel_configs"));
         queue.check_keys(QUEUE_KEYS)?;
         warn_of_unused(entry, &name)?;
-        let is_v2 = match message.text()? {
-            "" | "prometheus.WriteRequest" => false,
-            "io.prometheus.write.v2.Request" => true,
-            _ => bail!(
-                message.error("protobuf_message must be prometheus.WriteRequest or io.prometheus.write.v2.Request")
-            ),
-        };
         let backoff_min = milliseconds(queue.get("min_backoff"), 250)?;
         let timeout = Duration::from_millis(milliseconds(entry.get("remote_timeout"), 30_000)?);
         let http = HTTP_KEYS.map(|key| format!("{key}: {}", entry.get(key).to_yaml()));
         let client = config::parse(&http.join("\n"))
             .map_err(anyhow::Error::from)
-            .and_then(|http| Client::new(http, timeout, env));
+            .and_then(|http: HttpConfig| Client::new(http.for_writes(), timeout, env));
         Ok(Self {
             id: xxhash_rust::xxh3::xxh3_64(id.as_bytes()),
-            is_v2,
+            form: Form::parse(entry)?,
             concurrency: positive(queue.get("max_shards"), 50)?,
             url,
             headers: headers(&entry.get("headers"))?,
@@ -226,7 +225,6 @@ impl Destination {
                 [] => Relabel::default(),
                 _ => relabel(&rules).with_context(|| format!("write_relabel_configs of {name}"))?,
             },
-            sends_histograms: or(entry.get("send_native_histograms"), true)? || is_v2,
             series_max: positive(queue.get("max_samples_per_send"), backend::REQUEST_SERIES_MAX)?,
             backoff: Backoff::new(
                 Duration::from_millis(backoff_min),
@@ -238,24 +236,25 @@ impl Destination {
         })
     }
 
-    /// Returns the samples with this destination's labels and relabelling applied. Omits series that relabelling drops,
-    /// and histograms if the destination does not accept them.
-    pub(super) fn shape(&self, samples: &[VectorSample]) -> Vec<VectorSample> {
-        let shape = |sample: &VectorSample| {
-            let labels = self.relabel.apply(self.labels.overridden_by(&sample.labels))?;
-            let is_sent = !labels.is_empty() && (self.sends_histograms || matches!(sample.value, Point::Float(_)));
-            is_sent.then(|| VectorSample {
-                labels,
-                ..sample.clone()
-            })
-        };
-        samples.iter().filter_map(shape).collect()
+    /// Returns the samples with this destination's labels, relabelling and form applied, and an error if its mode forbids
+    /// some of them.
+    pub(super) fn shape(&self, samples: &[Outgoing]) -> (Vec<Described>, Result<(), Failure>) {
+        let (mut shaped, mut outcome) = (Vec::with_capacity(samples.len()), Ok(()));
+        for outgoing in samples {
+            let labels = self.relabel.apply(self.labels.overridden_by(&outgoing.sample.labels));
+            if let Some(labels) = labels.filter(|labels| !labels.is_empty()) {
+                outcome = outcome.and(self.form.apply(outgoing, labels, &mut shaped));
+            }
+        }
+        (shaped, outcome)
     }
 
     /// The compressed bodies of the requests for `samples`.
-    pub(super) fn bodies(&self, samples: &[VectorSample]) -> impl Iterator<Item = Vec<u8>> + Send {
-        (samples.chunks(self.series_max))
-            .map(|samples| proto::compression::snappy(&backend::request(samples, self.is_v2)))
+    pub(super) fn bodies(&self, samples: &[Described]) -> impl Iterator<Item = Vec<u8>> + Send {
+        samples.chunks(self.series_max).map(|samples| {
+            let samples = samples.iter().map(|(sample, metadata)| (sample, metadata.as_deref()));
+            proto::compression::snappy(&backend::request(samples, self.form.is_v2))
+        })
     }
 
     /// Sends one request for `tenant`. A tenant named in the configured URL or headers takes precedence only if
@@ -269,8 +268,8 @@ impl Destination {
     ) -> Result<(), Failure> {
         let tenant = (self.client).tenant_to_name(tenant, default, self.url.expose(), &self.headers);
         let (kind, version) = match is_v2 {
-            true => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
-            false => ("application/x-protobuf", "0.1.0"),
+            true => (self.form.content_type_v2(), "2.0.0"),
+            false => ("application/x-protobuf".to_owned(), "0.1.0"),
         };
         let build = |request: reqwest::RequestBuilder| {
             let request = request

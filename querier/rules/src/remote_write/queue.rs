@@ -214,7 +214,7 @@ impl Queue {
             state.next += 1;
             Request {
                 sequence: state.next - 1,
-                is_v2: self.destination.is_v2,
+                is_v2: self.destination.form.is_v2,
                 bytes,
             }
         };

@@ -11,9 +11,18 @@ use axum::{
     body::Bytes,
     http::{HeaderMap, StatusCode, Uri},
 };
-use model::{env::memory::MemoryFs, label::Labels};
+use model::{
+    env::memory::MemoryFs,
+    histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span},
+    label::Labels,
+    metadata::MetricType,
+    sample::STALE_NAN,
+};
+use promql::value::Point;
 use tokio_util::sync::DropGuard;
 use tracing_mutex::parkinglot::Mutex;
+
+const V2: &str = "protobuf_message: io.prometheus.write.v2.Request";
 
 type Received = Arc<Mutex<Vec<(String, HeaderMap, Bytes)>>>;
 
@@ -61,7 +70,7 @@ fn start_as(default_tenant: Tenant, fs: &MemoryFs, entries: &str) -> (Arc<Remote
 
 async fn write(sink: &RemoteWrite, tenant: &str, team: &str) -> Result<(), Failure> {
     let sample = float(Labels::empty().with("__name__", "x").with("team", team), 0, 1.0);
-    sink.write(&Tenant::new(tenant).unwrap(), &[sample]).await
+    sink.write(&Tenant::new(tenant).unwrap(), &[sample], None).await
 }
 
 #[tokio::test]
@@ -151,7 +160,7 @@ async fn prometheus_remote_write_options_set_headers_and_batch_size() {
         follow_redirects: true, metadata_config: {send: false}, queue_config: {max_samples_per_send: 1, capacity: 9}";
     let (sink, _running) = start(&MemoryFs::new(), &format!("{{url: '{url}', {keys}}}"));
     let samples = ["x", "y"].map(|name| float(Labels::empty().with("__name__", name), 0, 1.0));
-    sink.write(&Tenant::default(), &samples).await.unwrap();
+    sink.write(&Tenant::default(), &samples, None).await.unwrap();
     sink.delivered(&Tenant::default()).await.unwrap();
     let received = received.lock();
     let headers = ["authorization", "a"].map(|name| received[1].1[name].to_str().unwrap());
@@ -179,6 +188,17 @@ async fn unsupported_or_invalid_options_are_rejected() {
         ("queue_config: {min_backoff: 5}", "invalid duration"),
         ("headers: {Content-Type: a}", "cannot be set"),
         ("protobuf_message: v3", "protobuf_message"),
+        ("mode: stateless", "protobuf_message"),
+        ("mode: stateful", "none, stateless or"),
+        (
+            &format!("{V2}, mode: stateless, convert_nhcb_to_classic: true"),
+            "native histograms",
+        ),
+        (
+            &format!("{V2}, mode: stateless-st, send_native_histograms: false"),
+            "native histograms",
+        ),
+        ("google_iam: {credentials_file: /missing}", "google_iam"),
         ("no_proxy: a", "proxy_url"),
         ("tls_config: {cafile: a}", "ca_file"),
         ("}, {url: 'http://127.0.0.1:1'", "different names"),
@@ -206,4 +226,151 @@ async fn tenant_set_in_remote_write_headers_or_url_applies_only_to_the_default_t
             assert_eq!(Vec::from_iter(headers.get_all("x-team")), expected, "{entry}");
         }
     }
+}
+
+/// Passes each value of the series `x` to a destination with `keys`. Returns the samples that each write would send, or
+/// its error.
+fn shaped(keys: &str, kind: Option<MetricType>, values: &[Point]) -> Vec<String> {
+    let destination = parse(&format!("{{url: 'http://127.0.0.1:1', {keys}}}"))
+        .unwrap()
+        .remove(0);
+    let mut history = History::new(destination.form.is_classic, &Time::new().env(MemoryFs::new()));
+    let metadata = kind.map(|kind| Metadata {
+        kind,
+        ..Metadata::default()
+    });
+    let text = |(sample, metadata): &Described| {
+        let (name, bound) = (sample.labels.metric_name(), sample.labels.get("le").unwrap_or_default());
+        let kind = metadata
+            .as_ref()
+            .map_or(String::new(), |it| format!(":{}", it.kind.as_str()));
+        match &sample.value {
+            Point::Float(value) => format!("{name}{bound}{kind}={value}"),
+            Point::Histogram(_) => format!("{name}{kind}=native"),
+        }
+    };
+    let write = |(at, value): (i64, &Point)| {
+        let samples = [VectorSample {
+            labels: Labels::empty().with("__name__", "x"),
+            at,
+            value: value.clone(),
+        }];
+        let metadata = metadata.as_ref().filter(|_| !history::is_marker(value));
+        match destination.shape(&history.note(&Tenant::default(), &samples, metadata)) {
+            (sent, Ok(())) => Vec::from_iter(sent.iter().map(text)).join(" "),
+            (sent, Err(error)) => format!("{} sent: {error}", sent.len()),
+        }
+    };
+    (0..).zip(values).map(write).collect()
+}
+
+/// A histogram with three observations in its second bucket.
+fn custom(bounds: &[f64]) -> Point {
+    Point::Histogram(Arc::new(Histogram {
+        schema: CUSTOM_BUCKETS_SCHEMA,
+        count: 3.0,
+        sum: 7.0,
+        positive_spans: vec![Span { offset: 1, length: 1 }],
+        positive_buckets: vec![3.0],
+        custom_values: bounds.to_vec(),
+        ..Histogram::default()
+    }))
+}
+
+#[test]
+fn custom_buckets_are_sent_as_classic_series_that_end_with_them() {
+    let values = [
+        custom(&[1.0, 2.5]),
+        custom(&[1.0, 1e6]),
+        Point::Float(STALE_NAN),
+        Point::Float(4.0),
+    ];
+    assert_eq!(
+        shaped(
+            "convert_nhcb_to_classic: true, send_native_histograms: false",
+            None,
+            &values
+        ),
+        [
+            "x_bucket1.0=0 x_bucket2.5=3 x_bucket+Inf=3 x_count=3 x_sum=7",
+            "x_bucket1.0=0 x_bucket1e+06=3 x_bucket+Inf=3 x_count=3 x_sum=7 x_bucket2.5=NaN",
+            "x_bucket1.0=NaN x_bucket1e+06=NaN x_bucket+Inf=NaN x_count=NaN x_sum=NaN",
+            "x=4",
+        ]
+    );
+    let keys = "mode: none, queue_config: {shard_by_labels: [job]}";
+    assert_eq!(shaped(keys, None, &values), ["x=native", "x=native", "x=NaN", "x=4"]);
+}
+
+#[test]
+fn stale_marker_has_the_metadata_of_its_series() {
+    let (kind, values) = (Some(MetricType::Counter), [1.0, STALE_NAN].map(Point::Float));
+    assert_eq!(shaped(V2, kind, &values), ["x:counter=1", "x:counter=NaN"]);
+    assert_eq!(shaped("", kind, &values), ["x=1", "x=NaN"]);
+}
+
+#[test]
+fn stateless_modes_give_each_series_a_type_and_refuse_only_what_they_forbid() {
+    use MetricType::*;
+    for (mode, kind, value, expected) in [
+        ("stateless", None, Point::Float(1.0), "x:gauge=1"),
+        ("stateless", None, custom(&[1.0]), "x:histogram=native"),
+        ("stateless", Some(Counter), Point::Float(1.0), "x:counter=1"),
+        (
+            "stateless",
+            Some(Histogram),
+            Point::Float(1.0),
+            "0 sent: the histogram x",
+        ),
+        ("none", Some(Histogram), Point::Float(1.0), "x:histogram=1"),
+        (
+            "stateless-st",
+            Some(Counter),
+            Point::Float(1.0),
+            "0 sent: the counter x",
+        ),
+        ("stateless-st", Some(Summary), Point::Float(1.0), "x:summary=1"),
+        (
+            "stateless-st",
+            Some(GaugeHistogram),
+            custom(&[1.0]),
+            "x:gaugehistogram=native",
+        ),
+    ] {
+        let sent = shaped(&format!("{V2}, mode: {mode}"), kind, &[value]).concat();
+        assert!(sent.starts_with(expected), "{mode}, {kind:?}: {sent}");
+    }
+}
+
+#[tokio::test]
+async fn requests_name_their_mode_and_carry_a_google_token() {
+    let (url, received) = receiver().await;
+    let tokens = serve(Router::new().fallback(async || r#"{"access_token": "fetched"}"#)).await;
+    let (fs, account) = (
+        MemoryFs::new(),
+        serde_json::json!({
+            "type": "authorized_user", "token_uri": format!("http://{tokens}"),
+            "client_id": "a", "client_secret": "b", "refresh_token": "c",
+        }),
+    );
+    fs.create_dir(Path::new("/keys")).unwrap();
+    storage::file::replace(&fs, Path::new("/keys/google"), account.to_string().as_bytes()).unwrap();
+    let entries = format!(
+        "remote_write: [{{url: '{url}', {V2}, mode: stateless, google_iam: {{credentials_file: /keys/google}}}}]"
+    );
+    let parse = |text: &str| Destination::parse(text, Labels::empty(), &Time::new().env(fs.clone()));
+    let tenant = &Tenant::default();
+    _ = parse(&entries).unwrap().send(Vec::new(), true, tenant, tenant).await;
+    let headers = received.lock()[0].1.clone();
+    assert_eq!(headers["authorization"], "Bearer fetched");
+    assert!(
+        headers["content-type"]
+            .to_str()
+            .unwrap()
+            .ends_with("v2.Request;mode=stateless")
+    );
+    let error = parse(&entries.replace("mode:", "bearer_token: a, mode:"))
+        .err()
+        .unwrap();
+    assert!(format!("{error:#}").contains("google_iam without"), "{error:#}");
 }

@@ -30,6 +30,17 @@ pub(super) fn evaluate(
         external_url: Value::string(&environment.external_url, meter)?,
         value: Value::point(&sample.value),
     }));
+    execute(tree, name, dot, environment, meter)
+}
+
+/// Like [`evaluate`], for any data.
+pub(super) fn execute(
+    tree: &Tree,
+    name: &str,
+    dot: Value,
+    environment: &mut Environment,
+    meter: &mut Meter,
+) -> Outcome<String> {
     let mut evaluator = Evaluator {
         tree,
         environment,

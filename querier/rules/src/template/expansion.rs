@@ -121,9 +121,9 @@ impl<'a> Expansion<'a> {
         }
     }
 
-    /// Returns the expanded labels and annotations for the next sample. The labels are the sample's without its metric
-    /// name, overridden by the rule's. As in Prometheus, a template that fails yields its error message as its text.
-    /// Fails if there is no memory for the texts, or if a query in a label template fails temporarily.
+    /// Returns the expanded labels and annotations for the next sample. The labels are the sample's without its name,
+    /// type and unit, overridden by the rule's. As in Prometheus, a template that fails yields its error message as its
+    /// text. Fails if there is no memory for the texts, or if a query in a label template fails temporarily.
     pub(crate) async fn next<F: Future<Output = Result<Vec<VectorSample>, Failure>>>(
         &mut self,
         query: impl Fn(String) -> F,

@@ -1,4 +1,4 @@
-//! The functions of Go's templates and of Prometheus: their names, their parameter types and what they call.
+//! The functions of Go's templates, Prometheus and Thanos: their names, their parameter types and what they call.
 
 use super::{
     builtins, float, literal,
@@ -32,6 +32,20 @@ pub(super) struct Environment {
     pub(super) patterns: Patterns,
 }
 
+/// What a template is for, which decides its variables and functions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Dialect {
+    /// A label or an annotation.
+    Alert,
+    Link,
+}
+
+impl Dialect {
+    pub(super) fn has(self, function: &Function) -> bool {
+        self == Self::Link || !["addDuration", "toJson"].contains(&function.name)
+    }
+}
+
 /// The Go type name of a parameter that accepts any value.
 pub(super) const ANY: &str = "interface {}";
 const STRING: &str = "string";
@@ -60,6 +74,7 @@ const fn variadic(name: &'static str, parameters: &'static [&'static str]) -> Fu
 
 /// All template functions, sorted by name for binary search.
 pub(super) const FUNCTIONS: &[Function] = &[
+    fixed("addDuration", &["time.Time", STRING]),
     variadic("and", &[ANY]),
     variadic("args", &[]),
     variadic("call", &[ANY]),
@@ -102,6 +117,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     fixed("tableLink", &[STRING]),
     fixed("title", &[STRING]),
     fixed("toDuration", &[ANY]),
+    fixed("toJson", &[ANY]),
     fixed("toLower", &[STRING]),
     fixed("toTime", &[ANY]),
     fixed("toUpper", &[STRING]),
@@ -190,6 +206,11 @@ pub(super) fn call(
             is_pointer: true,
         }),
         ("toDuration", [seconds]) => Ok(Value::DurationPointer((number(seconds, meter)? * 1e9) as i64)),
+        ("addDuration", [at, Value::String(text)]) => {
+            let duration = Value::Int(time::parse_duration(text)?, IntType::Duration);
+            time::call(at, "Add", &[duration], meter)
+        }
+        ("toJson", [value]) => Value::string(&json(value)?.to_string(), meter),
         (_, [argument]) => Value::string(&text_function(name, argument, meter)?, meter),
         _ => fail("wrong arguments"),
     }
@@ -236,6 +257,21 @@ fn print(name: &str, arguments: &[Value], meter: &mut Meter) -> Outcome<Value> {
     };
     meter.step(out.len())?;
     Value::string(&escape(&out), meter)
+}
+
+fn json(value: &Value) -> Outcome<serde_json::Value> {
+    Ok(match value {
+        Value::Nil => serde_json::Value::Null,
+        Value::Bool(value) => (*value).into(),
+        Value::Int(value, _) => (*value).into(),
+        Value::Float(value) if *value as i64 as f64 == *value => (*value as i64).into(),
+        Value::Float(value) => (*value).into(),
+        Value::Time { nanoseconds, .. } => time::format(*nanoseconds, "2006-01-02T15:04:05.999999999Z07:00")?.into(),
+        _ => match value.as_str() {
+            Some(text) => text.into(),
+            None => return fail(format!("unsupported type: {}", value.type_name())),
+        },
+    })
 }
 
 fn number(value: &Value, meter: &mut Meter) -> Outcome<f64> {

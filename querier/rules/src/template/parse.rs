@@ -1,7 +1,7 @@
 //! Parses Go's template syntax, in time and memory that are linear in the length of the text.
 
 use super::{
-    functions,
+    functions::{self, Dialect},
     lex::{Kind, Lexer, SyntaxError, Token},
     literal,
     meter::TEXT_BYTES_MAX,
@@ -22,12 +22,15 @@ pub(super) fn tree_bytes(text: &str) -> usize {
     2048 + 64 * text.len().min(TEXT_BYTES_MAX)
 }
 
-pub(super) fn parse(text: &str) -> Result<Tree, String> {
+pub(super) fn parse(text: &str, dialect: Dialect) -> Result<Tree, String> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(format!("the template exceeds the limit of {TEXT_BYTES_MAX} bytes"));
     }
-    let source = format!("{PRELUDE}{text}");
-    let (main, defined) = Parser::run(&source)
+    let source = match dialect {
+        Dialect::Alert => format!("{PRELUDE}{text}"),
+        Dialect::Link => text.to_owned(),
+    };
+    let (main, defined) = Parser::run(&source, dialect)
         .map_err(|SyntaxError { at, message }| format!("line {}: {message}", 1 + source[..at].matches('\n').count()))?;
     Ok(Tree { source, main, defined })
 }
@@ -55,6 +58,7 @@ struct Definition<'t> {
 
 struct Parser<'t> {
     lexer: Lexer<'t>,
+    dialect: Dialect,
     /// The next token.
     token: Token<'t>,
     nesting: usize,
@@ -63,11 +67,12 @@ struct Parser<'t> {
 }
 
 impl<'t> Parser<'t> {
-    fn run(source: &'t str) -> Parsed<(List, HashMap<Name, List>)> {
+    fn run(source: &'t str, dialect: Dialect) -> Parsed<(List, HashMap<Name, List>)> {
         let mut lexer = Lexer::new(source);
         let mut parser = Self {
             token: lexer.next()?,
             lexer,
+            dialect,
             nesting: 0,
             definition: Definition::default(),
             defined: HashMap::new(),
@@ -370,7 +375,7 @@ impl<'t> Parser<'t> {
             (Kind::Dot | Kind::Field, _) => Ok(Term::Dot),
             (Kind::Word, "nil") => Ok(Term::Nil),
             (Kind::Word, "true" | "false") => Ok(Term::Bool(token.text == "true")),
-            (Kind::Word, name) => match functions::find(name) {
+            (Kind::Word, name) => match functions::find(name).filter(|function| self.dialect.has(function)) {
                 Some(function) => Ok(Term::Function(function.name)),
                 None => Err(format!("function {name:?} not defined")),
             },

@@ -243,7 +243,7 @@ impl<'p, 'm> Printer<'p, 'm> {
                 self.collection(value, verb)
             }
             (Value::Sample(..), _) => self.out.push("&").and_then(|()| self.structure(value, verb)),
-            (Value::Alert(_), _) => self.structure(value, verb),
+            (Value::Alert(_) | Value::Link(_), _) => self.structure(value, verb),
             _ => self.bad_verb(value, verb),
         }
     }
@@ -294,11 +294,20 @@ impl<'p, 'm> Printer<'p, 'm> {
     }
 
     fn structure(&mut self, value: &Value, verb: char) -> Outcome<()> {
-        for name in ["Labels", "ExternalLabels", "ExternalURL", "Value"] {
+        for name in [
+            "Labels",
+            "ExternalLabels",
+            "ExternalURL",
+            "Value",
+            "Expr",
+            "RawExpr",
+            "FiredAt",
+        ] {
             let Some(field) = value.field(name, self.meter)? else {
                 continue;
             };
-            self.out.push(if name == "Labels" { "{" } else { " " })?;
+            self.out
+                .push(if matches!(name, "Labels" | "Expr") { "{" } else { " " })?;
             if self.style.field_names || self.style.go_syntax {
                 self.out.push(&format!("{name}:"))?;
             }

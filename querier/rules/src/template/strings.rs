@@ -1,7 +1,7 @@
 //! The functions that turn a string or a number into text.
 
 use super::{float::four_digits, printf::is_printable};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 /// Capitalises the first letter of each word. A single `'`, `.` or `:` between letters does not end a word.
 pub(super) fn title(text: &str) -> String {
@@ -97,8 +97,12 @@ pub(super) fn strip_port(text: &str) -> String {
 
 pub(super) fn strip_domain(text: &str) -> String {
     let (host, port) = split_port(text).unwrap_or((text, ""));
-    match (host.parse::<IpAddr>(), host.split('.').next().unwrap_or_default(), port) {
-        (Ok(_), ..) => text.to_owned(),
+    let is_address = match host.split_once('%') {
+        Some((address, zone)) => !zone.is_empty() && address.parse::<Ipv6Addr>().is_ok(),
+        None => host.parse::<IpAddr>().is_ok(),
+    };
+    match (is_address, host.split('.').next().unwrap_or_default(), port) {
+        (true, ..) => text.to_owned(),
         (_, name, "") => name.to_owned(),
         (_, name, port) if name.contains(':') => format!("[{name}]:{port}"),
         (_, name, port) => format!("{name}:{port}"),

@@ -1,4 +1,4 @@
-//! Tests that templates behave as in Prometheus 3.14, and that their resource limits hold.
+//! Tests that templates behave as in Prometheus, and that their resource limits hold.
 
 use super::*;
 use crate::backend::{Failure, float};
@@ -148,6 +148,10 @@ fn templates_expand_as_in_prometheus() {
         (
             "{{ $labels.instance | stripPort }} {{ $labels.instance | stripDomain }}",
             "db.example.org db:9100",
+        ),
+        (
+            r#"{{ stripDomain "[fe80::1%eth0.100]:80" }} {{ stripDomain "fe80::1%a.b" }} {{ stripDomain "10.0.0.1%a" }}"#,
+            "[fe80::1%eth0.100]:80 fe80::1%a.b 10",
         ),
         (
             "{{ humanizeDuration $value }} {{ humanizeDuration 0.0123 }} {{ humanizePercentage 0.12345 }}",

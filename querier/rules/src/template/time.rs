@@ -5,7 +5,7 @@ use super::{
     value::{IntType, Value},
 };
 use jiff::{
-    Timestamp, ToSpan as _,
+    SignedDuration, Timestamp, ToSpan as _,
     civil::{Date, DateTime},
     tz::Offset,
 };
@@ -56,6 +56,13 @@ pub(super) fn duration_text(nanoseconds: i64) -> String {
         _ if minutes < 60 => format!("{sign}{minutes}m{seconds}s"),
         _ => format!("{sign}{}h{}m{seconds}s", minutes / 60, minutes % 60),
     }
+}
+
+/// Parses a duration such as `-1h30m` or `1.5s` to nanoseconds. As in Go, the largest unit is the hour.
+pub(super) fn parse_duration(text: &str) -> Outcome<i64> {
+    let parsed = (if text == "0" { "0s" } else { text }).parse::<SignedDuration>().ok();
+    let nanoseconds = parsed.and_then(|duration| duration.as_nanos().try_into().ok());
+    nanoseconds.map_or_else(|| fail(format!("time: invalid duration {text:?}")), Ok)
 }
 
 /// The placeholders of a Go time layout. If one is a prefix of another, the longer comes first so that it matches
@@ -114,7 +121,7 @@ fn next_element(layout: &str) -> &str {
     ELEMENTS.into_iter().find(fits).unwrap_or(first)
 }
 
-fn format(nanoseconds: i64, mut layout: &str) -> Outcome<String> {
+pub(super) fn format(nanoseconds: i64, mut layout: &str) -> Outcome<String> {
     let (time, mut out) = (civil(nanoseconds), Buffer::default());
     let month = month_name(time.month().into());
     let weekday = weekday_name(time.weekday().to_sunday_zero_offset().into());

@@ -36,6 +36,8 @@ pub(super) enum Value {
     Samples(Rc<Charged<Samples>>),
     /// The alert data that `.` refers to at the start of a template.
     Alert(Rc<Alert>),
+    /// The same for the template of a link.
+    Link(Rc<Link>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +69,12 @@ pub(super) struct Alert {
     pub(super) external_labels: Labels,
     pub(super) external_url: Value,
     pub(super) value: Value,
+}
+
+pub(super) struct Link {
+    pub(super) escaped: Value,
+    pub(super) raw: Value,
+    pub(super) fired_at: Value,
 }
 
 pub(super) const SAMPLE_TYPE: &str = "*template.sample";
@@ -168,6 +176,7 @@ impl Value {
             Self::Arguments(_) => "map[string]interface {}",
             Self::Sample(..) => SAMPLE_TYPE,
             Self::Samples(_) => SAMPLES_TYPE,
+            Self::Link(_) => "main.Expression",
             Self::Alert(_) => {
                 "struct { Labels map[string]string; ExternalLabels map[string]string; ExternalURL string; Value interface {} }"
             }
@@ -212,6 +221,9 @@ impl Value {
             (Self::Alert(alert), "ExternalLabels") => Self::Labels(alert.external_labels.clone()),
             (Self::Alert(alert), "ExternalURL") => alert.external_url.clone(),
             (Self::Alert(alert), "Value") => alert.value.clone(),
+            (Self::Link(link), "Expr") => link.escaped.clone(),
+            (Self::Link(link), "RawExpr") => link.raw.clone(),
+            (Self::Link(link), "FiredAt") => link.fired_at.clone(),
             (Self::Sample(all, index), "Labels") => Self::Labels(all[*index].labels.clone()),
             (Self::Sample(all, index), "Value") => Self::point(&all[*index].value),
             (Self::Histogram(histogram), "Count") => Self::Float(histogram.count),

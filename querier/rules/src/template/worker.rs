@@ -3,7 +3,7 @@
 use super::{
     Templates, abbreviated,
     evaluate::evaluate,
-    functions::Environment,
+    functions::{Dialect, Environment},
     is_literal,
     meter::{Meter, Outcome, STEPS_MAX, Stop, fail},
     parse::{parse, tree_bytes},
@@ -12,6 +12,7 @@ use super::{
 use model::{
     env::Clock,
     label::{Labels, METRIC_NAME},
+    metadata::{TYPE_LABEL, UNIT_LABEL},
     quota::{Hold, Refusal},
 };
 use promql::value::VectorSample;
@@ -170,7 +171,7 @@ impl Worker {
             unparsed => {
                 meter.step(text.len())?;
                 let hold = Hold::of(tree_bytes(text))?;
-                unparsed.insert((parse(text).map_err(Stop::Error)?, hold))
+                unparsed.insert((parse(text, Dialect::Alert).map_err(Stop::Error)?, hold))
             }
         };
         evaluate(tree, &self.templates.name, sample, &mut self.environment, meter)
@@ -188,7 +189,8 @@ impl Worker {
     fn finish(&mut self, sample: &VectorSample) {
         let names = self.templates.pairs.iter().map(|(name, _)| name.as_str());
         let mut expanded = names.zip(self.texts.iter().map(String::as_str));
-        let mut labels: BTreeMap<_, _> = sample.labels.iter().filter(|(name, _)| *name != METRIC_NAME).collect();
+        let is_kept = |(name, _): &(&str, &str)| ![METRIC_NAME, TYPE_LABEL, UNIT_LABEL].contains(name);
+        let mut labels: BTreeMap<_, _> = sample.labels.iter().filter(is_kept).collect();
         labels.extend(expanded.by_ref().take(self.templates.label_count));
         // `Labels::new` cannot fail here, because the names are distinct and not empty.
         self.done.push_back(Expanded {

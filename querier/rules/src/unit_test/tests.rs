@@ -1,4 +1,4 @@
-//! Rule files and unit tests that promtool 3.14 accepts.
+//! Rule files and unit tests that promtool accepts.
 
 use super::*;
 use crate::template::tests::env;
@@ -18,9 +18,15 @@ async fn failures(rules: &str, test: &str) -> Vec<String> {
     for (name, text) in [("/t/rules.yml", rules), ("/t/test.yml", &test)] {
         env.fs.create(Path::new(name)).unwrap().append(text.as_bytes()).unwrap();
     }
-    run(Path::new("/t/test.yml"), &|_| true, &EngineOptions::default(), &env)
-        .await
-        .unwrap()
+    run(
+        Path::new("/t/test.yml"),
+        &|_| true,
+        &EngineOptions::default(),
+        Features::default(),
+        &env,
+    )
+    .await
+    .unwrap()
 }
 
 #[tokio::test]

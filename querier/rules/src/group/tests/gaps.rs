@@ -269,9 +269,14 @@ async fn failed_query_in_a_label_template_does_not_resolve_the_alert() {
 struct HalfDown(Arc<Site>, bool);
 
 impl Sink for HalfDown {
-    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        samples: &'a [VectorSample],
+        _: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         let is_lost = self.1 && matches!(samples[0].value, Point::Float(value) if value.is_nan());
-        self.0.write(tenant, if is_lost { &[] } else { samples })
+        self.0.write(tenant, if is_lost { &[] } else { samples }, None)
     }
 
     fn delivered<'a>(&'a self, _: &'a Tenant) -> BoxFuture<'a, Result<(), Failure>> {
@@ -354,7 +359,12 @@ async fn alert_state_is_restored_when_the_rule_sets_its_own_alertname_label() {
 struct Stuck(Mutex<usize>);
 
 impl Sink for Stuck {
-    fn write<'a>(&'a self, _: &'a Tenant, _: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+    fn write<'a>(
+        &'a self,
+        _: &'a Tenant,
+        _: &'a [VectorSample],
+        _: Option<&'a Metadata>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         *self.0.lock() += 1;
         Box::pin(async { Ok(()) })
     }

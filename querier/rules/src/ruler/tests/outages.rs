@@ -101,7 +101,7 @@ impl Node {
                 self.delivered[sender] = (self.site.time.now() / 1000).min(first - 1 + speed);
                 let samples = (first..=self.delivered[sender]).map(|at| float(labels.clone(), at * 1000, at as f64));
                 let samples = Vec::from_iter(samples);
-                self.site.storage.write(&tenant(), &samples).await.unwrap();
+                self.site.storage.write(&tenant(), &samples, None).await.unwrap();
             }
             pass(1).await;
         }
@@ -289,7 +289,7 @@ async fn readers_of_a_group_that_waits_for_an_ended_series_do_not_see_its_gap() 
         290_000,
         1.0,
     );
-    node.site.storage.write(&tenant(), &[once]).await.unwrap();
+    node.site.storage.write(&tenant(), &[once], None).await.unwrap();
     node.restart_after(10).await;
     node.run(190, &[0, 1]).await;
     node.assert_right().await;
@@ -303,7 +303,7 @@ async fn new_node_does_not_wait_for_a_series_that_was_written_once() {
     let (site, fs) = (Site::new(), MemoryFs::new());
     pass(100).await;
     let once = float(Labels::new([("__name__", "once")]).unwrap(), 50_000, 1.0);
-    site.storage.write(&tenant(), &[once]).await.unwrap();
+    site.storage.write(&tenant(), &[once], None).await.unwrap();
     write(
         &fs,
         "a",
