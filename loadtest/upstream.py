@@ -32,6 +32,10 @@ OMITTED: dict[str, dict[str, str]] = {
     },
     "routes": {
         "Narthex does not estimate the cost of queries": "/api/v1/query_cost /api/v1/query_range_cost",
+        "Narthex does not scrape": "/api/v1/scrape_pools/config /api/v1/targets/relabel_steps",
+    },
+    "Thanos flags": {
+        "only Thanos's own tests use it": "--inject-test-addresses",
     },
 }
 
@@ -240,13 +244,17 @@ class Narthex:
             return response[0] != 405 and response != request(method.upper(), f"/api/v1/{NONSENSE}")
 
         flags = [f"--http.address=127.0.0.1:{port}", "--grpc.address=127.0.0.1:0", f"--data.dir={self.scratch}/node"]
-        flags += ["--web.enable-admin-api", "--enable-feature=search-api", "--log.level=error"]
-        with subprocess.Popen([self.binary, *flags], env=self.environment, stdout=subprocess.DEVNULL) as node:
+        flags += ["--web.enable-admin-api", "--enable-feature=search-api"]
+        log = self.scratch / "node.log"
+        with (
+            log.open("w") as output,
+            subprocess.Popen([self.binary, *flags], env=self.environment, stdout=output, stderr=output) as node,
+        ):
             try:
                 deadline, is_ready = time.monotonic() + TIMEOUT_SECONDS, False
                 while not is_ready:
                     if node.poll() is not None or time.monotonic() > deadline:
-                        raise Broken("the node does not start")
+                        raise Broken(f"the node does not start: {log.read_text()}")
                     time.sleep(0.1)
                     with contextlib.suppress(ConnectionError):
                         is_ready = request("GET", "/-/ready")[0] == 200
