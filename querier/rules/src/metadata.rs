@@ -79,17 +79,18 @@ impl Description {
             label(TYPE_LABEL).and_then(MetricType::from_name),
             suffixed.find(is_named).filter(|_| is_input),
         ];
-        let kind = candidates.into_iter().flatten().find(|kind| fits(*kind, &sample.value));
+        let plain = type_of(&sample.value);
+        let kind = candidates.into_iter().flatten().find(|kind| fits(*kind, plain));
         let unit = Some(&**unit).filter(|unit| !unit.is_empty()).or(label(UNIT_LABEL));
-        (kind.unwrap_or(type_of(&sample.value)), unit.unwrap_or_default())
+        (kind.unwrap_or(plain), unit.unwrap_or_default())
     }
 }
 
-/// Whether `kind` is a known type that a series with this value can have.
-pub(crate) fn fits(kind: MetricType, value: &Point) -> bool {
-    match value {
-        Point::Float(_) => kind != MetricType::Unknown,
-        Point::Histogram(_) => matches!(kind, MetricType::Histogram | MetricType::GaugeHistogram),
+/// Whether `kind` is a known type that a series can have whose values are of the [`type_of`] `plain`.
+pub(crate) fn fits(kind: MetricType, plain: MetricType) -> bool {
+    match plain {
+        MetricType::Gauge => kind != MetricType::Unknown,
+        _ => matches!(kind, MetricType::Histogram | MetricType::GaugeHistogram),
     }
 }
 

@@ -133,7 +133,7 @@ impl RemoteWrite {
             "dropped",
             "Writes that a destination with a full queue missed while another got them",
         );
-        let history = Mutex::new(History::new(destinations.iter().any(|to| to.form.is_classic), env));
+        let history = Mutex::new(History::new(destinations.iter().any(|to| to.form.needs_history()), env));
         let open = || {
             env.fs.create_dir(dir)?;
             env.fs.sync_dir(dir.parent().unwrap_or(dir))?;

@@ -4,7 +4,7 @@
 use super::history::{Outgoing, is_marker};
 use crate::{
     backend::{CONTENT_TYPE_V2, Failure, float},
-    metadata::{fits, type_of},
+    metadata::fits,
 };
 use anyhow::{bail, ensure};
 use config::Node;
@@ -39,7 +39,7 @@ pub(super) struct Form {
     mode: Mode,
     sends_histograms: bool,
     /// Whether histograms with custom buckets are sent as classic ones.
-    pub(super) is_classic: bool,
+    is_classic: bool,
 }
 
 impl Form {
@@ -78,6 +78,11 @@ impl Form {
             );
         }
         Ok(form)
+    }
+
+    /// Whether the stale marker of a native histogram depends on the sample before it.
+    pub(super) fn needs_history(&self) -> bool {
+        self.is_classic || self.mode != Mode::None
     }
 
     /// The `Content-Type` of a request of remote write 2.0.
@@ -126,7 +131,13 @@ impl Form {
     }
 
     /// The labels `__type__` and `__unit__` override the rule's metadata, so that relabelling can set it.
-    fn metadata(&self, Outgoing { sample, metadata, .. }: &Outgoing, labels: &Labels) -> Option<Arc<Metadata>> {
+    fn metadata(
+        &self,
+        Outgoing {
+            metadata, plain_type, ..
+        }: &Outgoing,
+        labels: &Labels,
+    ) -> Option<Arc<Metadata>> {
         let (kind, unit) = (labels.get(TYPE_LABEL), labels.get(UNIT_LABEL));
         if !self.is_v2 || (kind.or(unit).is_none() && self.mode == Mode::None) {
             return metadata.clone().filter(|_| self.is_v2);
@@ -134,8 +145,8 @@ impl Form {
         let mut metadata = metadata.as_deref().cloned().unwrap_or_default();
         metadata.kind = kind.and_then(MetricType::from_name).unwrap_or(metadata.kind);
         metadata.unit = unit.map_or(metadata.unit, str::to_owned);
-        if self.mode != Mode::None && !fits(metadata.kind, &sample.value) {
-            metadata.kind = type_of(&sample.value);
+        if self.mode != Mode::None && !fits(metadata.kind, *plain_type) {
+            metadata.kind = *plain_type;
         }
         Some(Arc::new(metadata))
     }

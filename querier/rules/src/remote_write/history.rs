@@ -1,10 +1,11 @@
-//! Remembers what a stale marker must repeat: the metadata of its series, and the buckets of a converted histogram.
+//! Remembers what a stale marker must repeat: the type and metadata of its series, and the buckets of a histogram.
 
+use crate::metadata::type_of;
 use model::{
     env::{Clock, Env},
     label::Labels,
     memory::{Charge, Consumer},
-    metadata::Metadata,
+    metadata::{Metadata, MetricType},
     sample::is_stale,
     tenant::Tenant,
     time::Timestamp,
@@ -22,6 +23,8 @@ const ENTRY_BYTES: usize = 128;
 pub(super) struct Outgoing<'a> {
     pub(super) sample: &'a VectorSample,
     pub(super) metadata: Option<Arc<Metadata>>,
+    /// The [`type_of`] the sample or, for a stale marker, of the one before it.
+    pub(super) plain_type: MetricType,
     /// The bounds of the series' previous sample, if that was a histogram with custom buckets.
     pub(super) earlier_bounds: Option<Vec<f64>>,
 }
@@ -31,6 +34,7 @@ struct Sent {
     /// The monotonic time of the write.
     written: Duration,
     metadata: Option<Arc<Metadata>>,
+    plain_type: MetricType,
     bounds: Option<Vec<f64>>,
 }
 
@@ -42,18 +46,18 @@ impl Sent {
 
 pub(super) struct History {
     series: HashMap<(Tenant, Labels), Sent>,
-    keeps_bounds: bool,
+    keeps_histograms: bool,
     swept: Duration,
     clock: Arc<dyn Clock>,
     charge: Charge,
 }
 
 impl History {
-    /// Without `keeps_bounds`, only series with metadata are remembered.
-    pub(super) fn new(keeps_bounds: bool, env: &Env) -> Self {
+    /// It remembers the series with metadata and, if `keeps_histograms`, those with native histograms.
+    pub(super) fn new(keeps_histograms: bool, env: &Env) -> Self {
         Self {
             series: HashMap::new(),
-            keeps_bounds,
+            keeps_histograms,
             swept: env.clock.monotonic(),
             clock: env.clock.clone(),
             charge: env.memory().charge(Consumer::Rules),
@@ -79,21 +83,24 @@ impl History {
             // A repeated evaluation of the past says nothing about the newest sample.
             let is_newest = last.is_none_or(|last| last.at <= sample.at);
             let last = last.filter(|_| is_newest || is_marker);
+            let ended = last.filter(|_| is_marker);
             let outgoing = Outgoing {
                 sample,
-                metadata: (last.filter(|_| is_marker)).map_or(metadata.clone(), |last| last.metadata.clone()),
+                metadata: ended.map_or(metadata.clone(), |last| last.metadata.clone()),
+                plain_type: ended.map_or(type_of(&sample.value), |last| last.plain_type),
                 earlier_bounds: last.and_then(|last| last.bounds.clone()),
             };
             if is_newest {
                 self.charge
                     .shrink(self.series.remove(&key).map_or(0, |old| old.bytes()));
-                let bounds = custom_bounds(&sample.value).filter(|_| self.keeps_bounds);
-                if !is_marker && (metadata.is_some() || bounds.is_some()) {
+                let is_histogram = matches!(sample.value, Point::Histogram(_));
+                if !is_marker && (metadata.is_some() || (is_histogram && self.keeps_histograms)) {
                     let sent = Sent {
                         at: sample.at,
                         written: now,
                         metadata: metadata.clone(),
-                        bounds: bounds.map(<[f64]>::to_vec),
+                        plain_type: outgoing.plain_type,
+                        bounds: custom_bounds(&sample.value).map(<[f64]>::to_vec),
                     };
                     self.charge.grow(sent.bytes());
                     self.series.insert(key, sent);

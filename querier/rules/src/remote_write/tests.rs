@@ -234,7 +234,7 @@ fn shaped(keys: &str, kind: Option<MetricType>, values: &[Point]) -> Vec<String>
     let destination = parse(&format!("{{url: 'http://127.0.0.1:1', {keys}}}"))
         .unwrap()
         .remove(0);
-    let mut history = History::new(destination.form.is_classic, &Time::new().env(MemoryFs::new()));
+    let mut history = History::new(destination.form.needs_history(), &Time::new().env(MemoryFs::new()));
     let metadata = kind.map(|kind| Metadata {
         kind,
         ..Metadata::default()
@@ -307,6 +307,11 @@ fn stale_marker_has_the_metadata_of_its_series() {
     let (kind, values) = (Some(MetricType::Counter), [1.0, STALE_NAN].map(Point::Float));
     assert_eq!(shaped(V2, kind, &values), ["x:counter=1", "x:counter=NaN"]);
     assert_eq!(shaped("", kind, &values), ["x=1", "x=NaN"]);
+    let (keys, values) = (
+        format!("{V2}, mode: stateless"),
+        [custom(&[1.0]), Point::Float(STALE_NAN)],
+    );
+    assert_eq!(shaped(&keys, None, &values), ["x:histogram=native", "x:histogram=NaN"]);
 }
 
 #[test]
