@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 /// Size of a page. No fragment crosses the end of one.
-const PAGE_BYTES: usize = 32 << 10;
+pub(super) const PAGE_BYTES: usize = 32 << 10;
 
 /// Size of a fragment header.
 const HEADER_BYTES: usize = 7;

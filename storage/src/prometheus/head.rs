@@ -3,7 +3,7 @@
 //! continues with the next page.
 
 use super::{
-    frames::{Decompress, WalCompression, read_segment},
+    frames::{Decompress, PAGE_BYTES, WalCompression, read_segment},
     head_chunks::{self, HeadChunk},
     records::{Entry, RecordError, read_record},
     series::{HeadSeries, Mapped, Value, samples_in},
@@ -76,7 +76,7 @@ pub(super) fn part(samples: &SampleBuffer, range: TimeRange) -> SampleBuffer {
 }
 
 /// Replays the head and calls `visit` once for each series. In-order samples before `min_time` are skipped, because the
-/// blocks hold them.
+/// blocks hold them. So are those before the checkpoint's replay limit.
 pub(super) fn replay(
     fs: &dyn Fs,
     data: &Path,
@@ -88,10 +88,15 @@ pub(super) fn replay(
         min_time,
         ..Replay::default()
     };
+    let in_order = segments(fs, &data.join("wal"), Log::InOrder, &mut replay.report)?;
+    let out_of_order = segments(fs, &data.join("wbl"), Log::OutOfOrder, &mut replay.report)?;
+    if let Some(first) = in_order.first() {
+        replay.limit = replay_limit(&fs.map(first)?, decompress);
+    }
     replay.load_chunks(fs, &data.join("chunks_head"))?;
-    for (name, log) in [("wal", Log::InOrder), ("wbl", Log::OutOfOrder)] {
+    for (segments, log) in [(in_order, Log::InOrder), (out_of_order, Log::OutOfOrder)] {
         let mut is_torn = false;
-        for segment in segments(fs, &data.join(name), log, &mut replay.report)? {
+        for segment in segments {
             is_torn = replay.segment(fs, &segment, log, decompress)?;
         }
         replay.report.torn_writes += usize::from(is_torn);
@@ -154,9 +159,26 @@ fn segments(fs: &dyn Fs, dir: &Path, log: Log, report: &mut HeadReport) -> io::R
     Ok(paths)
 }
 
+/// Returns the replay limit that a log's first segment begins with, if any. It also applies to the head chunks, so it
+/// is read before them. Damage is reported when the segment is replayed.
+fn replay_limit(segment: &[u8], decompress: &mut Decompress<'_>) -> Option<Timestamp> {
+    let mut limit = None;
+    read_segment(&segment[..segment.len().min(PAGE_BYTES)], decompress, |record| {
+        let _ = read_record(record, |entry| {
+            if let Entry::ReplayLimit(found) = entry {
+                limit.get_or_insert(found);
+            }
+        });
+    });
+    limit
+}
+
 #[derive(Default)]
 struct Replay {
+    /// The end of the blocks.
     min_time: Timestamp,
+    /// The checkpoint's replay limit. It is later than the blocks if the newest ones are partial or gone.
+    limit: Option<Timestamp>,
     /// Head chunks by series reference. They stay here until the WAL's series record for that reference is read.
     mapped: HashMap<u64, Mapped>,
     series: Vec<HeadSeries>,
@@ -168,6 +190,14 @@ struct Replay {
 }
 
 impl Replay {
+    /// Returns why in-order data that ends `at` is too old to be replayed, if it is.
+    fn too_old(&self, at: Timestamp) -> Option<Skip> {
+        match at < self.min_time {
+            true => Some(Skip::InBlocks),
+            false => (Some(at) < self.limit).then_some(Skip::Truncated),
+        }
+    }
+
     fn load_chunks(&mut self, fs: &dyn Fs, dir: &Path) -> io::Result<()> {
         let mut is_whole = true;
         for (_, path) in numbered(&list(fs, dir)?, dir, "") {
@@ -201,8 +231,8 @@ impl Replay {
     ) {
         let samples = samples_in(&chunk);
         self.summary.chunk_samples += samples;
-        if !is_out_of_order && chunk.max_time < self.min_time {
-            return self.summary.skip(Skip::InBlocks, samples);
+        if !is_out_of_order && let Some(reason) = self.too_old(chunk.max_time) {
+            return self.summary.skip(reason, samples);
         }
         let mapped = self.mapped.entry(reference).or_default();
         if is_out_of_order {
@@ -268,27 +298,21 @@ impl Replay {
                 self.sample(log, reference, at, Value::Histogram(histogram.into(), start));
             }
             Entry::Tombstone { reference, range } => self.delete(reference, range),
+            Entry::ReplayLimit(_) => {}
         }
     }
 
-    /// Handles a series record. A second record for the same labels means that the series had left the head, so its
-    /// earlier samples are dropped.
+    /// Handles a series record. Labels get another reference when their series returns to the head, and after a restart
+    /// Prometheus writes under the first one again. So any reference may have the newest chunks, and all are kept.
     fn create(&mut self, reference: u64, labels: Labels) {
-        let (all, mapped) = (&mut self.series, self.mapped.remove(&reference));
+        let all = &mut self.series;
         let index = *self.by_labels.entry(labels).or_insert_with_key(|labels| {
-            all.push(HeadSeries::new(labels.clone(), reference));
+            all.push(HeadSeries::new(labels.clone()));
             all.len() - 1
         });
-        let (series, is_known) = (
-            &mut all[index],
-            self.by_reference.insert(reference, index) == Some(index),
-        );
-        if is_known && series.reference == reference {
-            return;
+        if self.by_reference.insert(reference, index) != Some(index) {
+            all[index].adopt(self.mapped.remove(&reference).unwrap_or_default());
         }
-        series.reference = reference;
-        self.summary
-            .skip(Skip::Evicted, series.reset(mapped.unwrap_or_default()));
     }
 
     fn sample(&mut self, log: Log, reference: u64, at: Timestamp, value: Value) {
@@ -298,9 +322,13 @@ impl Replay {
             Log::InOrder => self.summary.wal_samples += 1,
             Log::OutOfOrder => self.summary.out_of_order_samples += 1,
         }
+        if log == Log::InOrder
+            && let Some(reason) = self.too_old(at)
+        {
+            return self.summary.skip(reason, 1);
+        }
         let series = self.by_reference.get(&reference).map(|&index| &mut self.series[index]);
         let result = match (log, series) {
-            (Log::InOrder, _) if at < self.min_time => Err(Skip::InBlocks),
             (_, None) => Err(Skip::UnknownSeries),
             (_, Some(series)) if series.is_evicted => Err(Skip::Evicted),
             (Log::InOrder, Some(series)) => series.append(at, &value),
@@ -321,12 +349,15 @@ impl Replay {
         // Prometheus logs a tombstone for all time when it moves a stale series to a block. A later series record with
         // the same labels starts a new series.
         if (range.min, range.max) == (Timestamp::MIN, Timestamp::MAX) {
-            if !std::mem::replace(&mut series.is_evicted, true) {
+            if !series.is_evicted {
                 self.by_labels.remove(&series.labels);
-                self.summary.skip(Skip::Evicted, series.reset(Mapped::default()));
+                self.summary.skip(Skip::Evicted, series.evict());
             }
         } else if range.max >= self.min_time {
             series.tombstones.push(range);
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,5 +1,5 @@
-//! The WAL records of Prometheus up to 3.14: series, floats, all histogram types and tombstones. Exemplars, metadata
-//! and mmap markers are skipped.
+//! The WAL records of Prometheus: series, floats, all histogram types, tombstones and the replay limit. Exemplars,
+//! metadata and mmap markers are skipped.
 
 use crate::cursor::Cursor;
 use model::{
@@ -35,6 +35,8 @@ pub(super) enum Entry {
         reference: u64,
         range: TimeRange,
     },
+    /// The time up to which the WAL was truncated. It is the first record of a checkpoint.
+    ReplayLimit(Timestamp),
 }
 
 /// Why a record was not fully decoded.
@@ -61,6 +63,7 @@ pub(super) fn read_record(record: &[u8], mut visit: impl FnMut(Entry)) -> Result
         11 => samples(&mut cursor, Header::Previous, &mut visit, float),
         12 => samples(&mut cursor, Header::Previous, &mut visit, integer_histogram),
         13 => samples(&mut cursor, Header::Previous, &mut visit, float_histogram),
+        14 => replay_limit(&mut cursor, &mut visit),
         4..=6 => return Err(RecordError::Skipped),
         _ => return Err(RecordError::Unknown(kind)),
     };
@@ -92,6 +95,11 @@ fn tombstones(cursor: &mut Cursor<'_>, visit: &mut impl FnMut(Entry)) -> Option<
         visit(Entry::Tombstone { reference, range });
     }
     Some(())
+}
+
+fn replay_limit(cursor: &mut Cursor<'_>, visit: &mut impl FnMut(Entry)) -> Option<()> {
+    let limit = cursor.be64()? as Timestamp;
+    cursor.is_empty().then(|| visit(Entry::ReplayLimit(limit)))
 }
 
 /// How the samples of a record are delta-encoded.

@@ -20,7 +20,7 @@ pub(super) enum Value {
 }
 
 /// The head chunks of one series reference.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(super) struct Mapped {
     pub(super) in_order: Vec<Chunk>,
     pub(super) out_of_order: Vec<Chunk>,
@@ -52,8 +52,6 @@ enum Open {
 
 pub(super) struct HeadSeries {
     pub(super) labels: Labels,
-    /// The reference (Prometheus's numeric series ID) from the latest WAL record that defined this series.
-    pub(super) reference: u64,
     /// Deleted time ranges, which also apply to samples that arrive later.
     pub(super) tombstones: Vec<TimeRange>,
     /// Whether the series has been removed from the head for good.
@@ -70,10 +68,9 @@ pub(super) struct HeadSeries {
 }
 
 impl HeadSeries {
-    pub(super) fn new(labels: Labels, reference: u64) -> Self {
+    pub(super) fn new(labels: Labels) -> Self {
         Self {
             labels,
-            reference,
             tombstones: Vec::new(),
             is_evicted: false,
             chunks: Mapped::default(),
@@ -85,13 +82,22 @@ impl HeadSeries {
         }
     }
 
-    /// Replaces all of the series' samples with the head chunks `chunks`. Returns the number of samples dropped.
-    pub(super) fn reset(&mut self, chunks: Mapped) -> u64 {
+    /// Adds the head chunks of another reference to this series. The WAL's order starts anew with it.
+    pub(super) fn adopt(&mut self, chunks: Mapped) {
         self.close();
-        let dropped = self.chunks.samples() + std::mem::take(&mut self.late).len() as u64;
-        self.mapped_until = chunks.in_order.last().map(|chunk| chunk.max_time);
-        (self.newest, self.chunks) = (self.mapped_until, chunks);
-        dropped
+        self.mapped_until = self
+            .mapped_until
+            .max(chunks.in_order.last().map(|chunk| chunk.max_time));
+        self.newest = self.mapped_until;
+        self.chunks.in_order.extend(chunks.in_order);
+        self.chunks.out_of_order.extend(chunks.out_of_order);
+    }
+
+    /// Removes the series from the head for good. Returns the number of samples dropped.
+    pub(super) fn evict(&mut self) -> u64 {
+        self.close();
+        self.is_evicted = true;
+        std::mem::take(&mut self.chunks).samples() + std::mem::take(&mut self.late).len() as u64
     }
 
     /// Adds a sample from the WAL, or returns why it is skipped. Prometheus logs a sample before its last order check,

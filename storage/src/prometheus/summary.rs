@@ -8,14 +8,15 @@ use ulid::Ulid;
 pub(crate) enum Skip {
     /// The existing blocks cover the sample's time, or already contain the sample.
     InBlocks,
+    /// The sample is older than the replay limit of the WAL's checkpoint.
+    Truncated,
     /// The sample is a second copy: it is both in a log and in a head chunk.
     Copy,
     /// The sample is in the WAL, but not newer than the previous sample of its series.
     OutOfOrder,
     /// A tombstone covers the sample.
     Deleted,
-    /// A later WAL record removes the sample's series from the head, or creates the series again, which discards its
-    /// earlier samples.
+    /// A later WAL record removes the sample's series from the head.
     Evicted,
     /// No series record defines the sample's series.
     UnknownSeries,
@@ -25,6 +26,7 @@ impl Skip {
     fn reason(self) -> &'static str {
         match self {
             Self::InBlocks => "the blocks cover them",
+            Self::Truncated => "Prometheus had already moved their time out of the head",
             Self::Copy => "second copies, in a log and a head chunk",
             Self::OutOfOrder => "duplicate or out-of-order WAL entries; accepted ones are in the out-of-order log",
             Self::Deleted => "deleted",
