@@ -140,6 +140,12 @@ impl From<&Sample> for Histogram {
         if sample.schema == CUSTOM_BUCKETS_SCHEMA {
             // The exposition format can express custom bounds only as classic buckets.
             histogram.buckets = classic_buckets(sample);
+            // The count stands for the `+Inf` bucket. Rounding can leave it below the other buckets, which fails a
+            // scrape that converts them back.
+            let total: f64 = sample.positive_buckets.iter().sum();
+            if total > sample.count {
+                histogram.count = Some(total);
+            }
             return histogram;
         }
         histogram.schema = Some(sample.schema);
@@ -197,4 +203,28 @@ fn classic_buckets(sample: &Sample) -> Vec<Bucket> {
         }
     };
     sample.custom_values.iter().zip(counts).map(bucket).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn count_of_a_custom_bucket_histogram_is_at_least_the_sum_of_its_buckets() {
+        let exposed = |count, buckets: &[f64]| {
+            let length = buckets.len() as u32;
+            let histogram = Histogram::from(&Sample {
+                schema: CUSTOM_BUCKETS_SCHEMA,
+                count,
+                positive_spans: vec![Span { offset: 0, length }],
+                positive_buckets: buckets.to_vec(),
+                custom_values: vec![1.0, 2.0],
+                ..Sample::default()
+            });
+            [histogram.buckets[1].count, histogram.count].map(Option::unwrap)
+        };
+        assert_eq!(exposed(0.3, &[0.1, 0.2]), [0.1 + 0.2; 2]);
+        assert_eq!(exposed(0.3, &[0.1, 0.0, 0.2]), [0.1, 0.1 + 0.2]);
+        assert_eq!(exposed(5.0, &[1.0, 2.0]), [3.0, 5.0]);
+    }
 }
