@@ -2,10 +2,16 @@
 
 use crate::{
     sink::Pair,
-    text::prometheus::{Document, declared::FAMILIES_MAX},
+    text::{
+        bound_text,
+        prometheus::{Document, composite, declared::FAMILIES_MAX},
+    },
 };
-use model::metadata::{Metadata, MetricType};
-use proto::protobuf::{Fault, Reader, put_integer, put_tag, wire};
+use model::{
+    metadata::{Metadata, MetricType},
+    sample::HistogramSample,
+};
+use proto::protobuf::{Fault, Reader, put_double, put_integer, put_tag, wire};
 
 /// Maximum labels of one metric, which bounds memory. The receiver's own label limit is lower.
 const LABELS_MAX: usize = 4096;
@@ -39,10 +45,19 @@ pub fn read_text<E: From<String>>(
     mut take: impl FnMut(Sample<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     Document::new(body, content_type, "", 0)?.read_declared(|metadata, labels, value, has_timestamp| {
+        let mut message = Vec::new();
+        let value = match value {
+            composite::Value::Float(value) => Value::Float(*value),
+            composite::Value::Histogram(histogram) => {
+                let (at, start, histogram) = (0, 0, histogram.clone());
+                proto::histogram::encode(&mut message, &HistogramSample { at, start, histogram });
+                Value::Histogram(&message)
+            }
+        };
         take(Sample {
             metadata,
             labels,
-            value: Value::Float(value),
+            value,
             has_timestamp,
         })
     })
@@ -219,15 +234,22 @@ fn read_metric<E: From<String>>(
 /// Re-encodes the native part of a histogram with remote write's field numbers. Returns `None` for a purely classic
 /// histogram.
 fn native(message: &[u8], own: &[f64; 9], kind: MetricType) -> Result<Option<Vec<u8>>, String> {
-    let (is_float, mut is_native) = (own[4] > 0.0 || own[8] > 0.0, own[6..].iter().any(|value| *value > 0.0));
+    let has_float_buckets = fields(message)
+        .map_while(Result::ok)
+        .any(|(field, _)| matches!(field, 11 | 14));
+    let is_float = own[4] > 0.0 || own[8] > 0.0 || has_float_buckets;
+    let mut is_native = own[6..].iter().any(|value| *value > 0.0);
     let (mut reader, mut out) = (Reader::new(message), Vec::new());
+    if is_float {
+        // The count marks a float histogram, so write it even if it is absent.
+        put_double(&mut out, 2, own[4]);
+    }
     while let Some(tag) = reader.tag().map_err(invalid)? {
         let before = reader.rest();
         reader.skip(tag).map_err(invalid)?;
         is_native |= matches!(tag.field, 9 | 12);
         let field = match (tag.field, is_float) {
             (1, false) => 1,
-            (4, true) => 2,
             (2, _) => 3,
             (5 | 6 | 9..=14, _) | (7, false) | (8, true) => tag.field - 1,
             _ => continue,
@@ -245,16 +267,18 @@ fn native(message: &[u8], own: &[f64; 9], kind: MetricType) -> Result<Option<Vec
     Ok(Some(out))
 }
 
-/// Formats a bucket bound or quantile as Prometheus 3 writes it in the `le` or `quantile` label.
-fn bound_text(value: f64) -> String {
-    let scientific = format!("{value:e}");
-    let parts = scientific
-        .split_once('e')
-        .and_then(|(digits, power)| Some((digits, power.parse::<i32>().ok()?)));
-    match parts {
-        None if value == f64::INFINITY => "+Inf".to_owned(),
-        None if value == f64::NEG_INFINITY => "-Inf".to_owned(),
-        Some((digits, power)) if !(-4..6).contains(&power) => format!("{digits}e{power:+03}"),
-        _ => format!("{value:?}"),
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::protobuf::put_bytes;
+
+    #[test]
+    fn empty_histogram_with_float_buckets_is_a_float_histogram() {
+        let mut message = Vec::new();
+        put_bytes(&mut message, 12, &[0x10, 1]);
+        put_double(&mut message, 14, 0.0);
+        let encoded = native(&message, &numbers(&message).unwrap(), MetricType::Histogram).unwrap();
+        let histogram = proto::histogram::decode(&encoded.unwrap()).unwrap().histogram;
+        assert!(!histogram.integer && histogram.positive_buckets == [0.0]);
     }
 }

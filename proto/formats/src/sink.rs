@@ -6,6 +6,12 @@ use model::{
     time::Timestamp,
 };
 
+/// Maximum number of buckets, bounds or quantiles in one data point or line.
+pub(crate) const BUCKETS_MAX: usize = 16_384;
+
+/// Maximum number of exemplars kept per data point or line.
+pub(crate) const EXEMPLARS_MAX: usize = 1_024;
+
 /// A hash of everything that determines the labels and the metadata of a series.
 pub type Key = u128;
 

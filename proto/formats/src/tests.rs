@@ -2,6 +2,7 @@
 
 mod influx;
 mod json;
+mod open_metrics_2;
 mod otlp;
 mod prometheus;
 

@@ -157,3 +157,18 @@ fn float(text: &[u8]) -> Option<f64> {
 fn integer<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
 }
+
+/// Formats a bucket bound or quantile as Prometheus 3 writes it in the `le` or `quantile` label.
+pub(crate) fn bound_text(value: f64) -> String {
+    let scientific = format!("{value:e}");
+    let parts = scientific
+        .split_once('e')
+        .and_then(|(digits, power)| Some((digits, power.parse::<i32>().ok()?)));
+    match parts {
+        None if value == f64::INFINITY => "+Inf".to_owned(),
+        None if value == f64::NEG_INFINITY => "-Inf".to_owned(),
+        Some((digits, power)) if !(-4..6).contains(&power) => format!("{digits}e{power:+03}"),
+        // Adding zero removes the sign of a negative zero.
+        _ => format!("{:?}", value + 0.0),
+    }
+}

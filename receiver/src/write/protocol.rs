@@ -111,7 +111,7 @@ impl Protocol<'_> {
                 otlp(transcoded, transcoded.len())
             }
             Self::Text { query } => {
-                let document = prometheus::Document::new(body, &media_type(context.headers), query, now)?;
+                let document = prometheus::Document::new(body, &content_type(context.headers), query, now)?;
                 Ok((Some(Document::Prometheus(document)), 0))
             }
             Self::JsonLines { query } => Ok((Some(Document::json_lines(body, query)?), 0)),
@@ -137,11 +137,18 @@ pub(super) fn warning(document: &Document<'_>, counts: &Counts, body: &[u8]) -> 
     Some((DOUBTFUL_BODY, text.to_owned()))
 }
 
-/// The content type in lower case and without parameters; empty if there is none.
+/// The content type in lower case; empty if there is none.
+fn content_type(headers: &HeaderMap) -> String {
+    let value = headers.get(header::CONTENT_TYPE);
+    String::from_utf8_lossy(value.map_or(&[][..], |value| value.as_bytes())).to_ascii_lowercase()
+}
+
+/// The content type in lower case and without parameters.
 pub(crate) fn media_type(headers: &HeaderMap) -> String {
-    let value = headers
-        .get(header::CONTENT_TYPE)
-        .map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let value = value.unwrap_or_default();
-    value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+    content_type(headers)
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
 }

@@ -88,6 +88,22 @@ fn body_too_large_for_one_batch_is_stored_completely_in_two_batches() {
 }
 
 #[test]
+fn composite_values_are_stored_across_batches_and_found_in_the_cache() {
+    let fixture = Fixture::default();
+    let buckets: String = (0..10_000).map(|bound| format!("{bound}:{bound},")).collect();
+    let value = format!("{{count:1e4,sum:1,schema:0,zero_threshold:0,zero_count:1e4,bucket:[{buckets}+Inf:1e4]}}");
+    for at in [NOW, NOW + 1] {
+        let lines = (0..5).map(|team| format!("took{{team=\"{team}\"}} {value} {at}\n"));
+        let answer = send(&fixture, TEXT, lines.collect::<String>()).answer;
+        assert_eq!(answer.status, 204, "{}", answer.body);
+    }
+    let last = fixture.floats(&[("__name__", "took_bucket"), ("le", "9999.0"), ("team", "4")]);
+    assert_eq!(last, [(NOW, 9999.0), (NOW + 1, 9999.0)]);
+    assert_eq!(fixture.sink.sample_count(), 2 * 5 * 10_004);
+    assert_eq!(fixture.metric("narthex_receiver_route_misses_total"), 5.0 * 10_004.0);
+}
+
+#[test]
 fn failed_push_returns_503_and_the_retry_is_stored() {
     for protocol in ALL {
         let fixture = Fixture::default();

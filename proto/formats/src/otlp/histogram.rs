@@ -9,9 +9,6 @@ use model::{
 const SCALE_MIN: i32 = -4;
 const SCALE_MAX: i32 = 8;
 
-/// Zero threshold for a histogram that specifies none, as in Prometheus.
-const ZERO_THRESHOLD: f64 = 1e-128;
-
 /// Converts an exponential histogram to a native one. A scale above 8 is reduced by merging buckets.
 pub(super) fn exponential(point: &Point) -> Result<Histogram, String> {
     if point.scale < SCALE_MIN {
@@ -29,7 +26,7 @@ pub(super) fn exponential(point: &Point) -> Result<Histogram, String> {
     let (negative_spans, negative_buckets) = side(&point.negative, shift)?;
     let histogram = Histogram {
         schema,
-        zero_threshold: point.zero_threshold.max(ZERO_THRESHOLD),
+        zero_threshold: point.zero_threshold,
         zero_count: point.zero_count as f64,
         positive_spans,
         positive_buckets,

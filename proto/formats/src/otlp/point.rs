@@ -1,10 +1,8 @@
 //! Reads one data point of any kind into reusable memory.
 
+use crate::sink::BUCKETS_MAX;
 use model::time::Timestamp;
 use proto::protobuf::{Fault, Reader, Tag, unzigzag, wire};
-
-/// Maximum number of buckets, bounds or quantiles in one data point.
-pub(super) const BUCKETS_MAX: usize = 16_384;
 
 /// The kind of a metric, numbered by its field in `Metric`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,10 +6,10 @@ use super::{
     instance,
     labels::{self, COUNT, FIRST_BOUND, HOST_NAME, IDENTIFYING, INFINITE_BUCKET, Labeller, PLAIN, SUM, TARGET_INFO},
     options::{Delta, Options},
-    point::{BUCKETS_MAX, Kind, Point, bytes, milliseconds},
+    point::{Kind, Point, bytes, milliseconds},
     source::Fingerprint,
 };
-use crate::sink::{Key, Locator, Series, Sink, quoted};
+use crate::sink::{BUCKETS_MAX, EXEMPLARS_MAX, Key, Locator, Series, Sink, quoted};
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{FloatSample, HistogramSample, STALE_NAN},
@@ -40,9 +40,6 @@ const AHEAD_MS_MAX: Timestamp = 600_000;
 
 /// Earliest plausible timestamp (2001-09-09). An earlier point affects neither `target_info` nor a delta's total.
 const TIME_MIN: Timestamp = 1_000_000_000_000;
-
-/// Maximum number of exemplars kept per data point.
-const EXEMPLARS_MAX: usize = 1_024;
 
 /// Maximum total number of characters in the labels of one exemplar.
 const EXEMPLAR_CHARS_MAX: usize = 128;
@@ -364,7 +361,7 @@ impl<'a> Document<'a> {
 }
 
 const DELTA_REJECTED: &str = "delta temporality is not enabled; export cumulative metrics, or start Narthex with \
-                              --enable-feature=otlp-deltatocumulative or otlp-native-delta-ingestion";
+                              --enable-feature=otlp-native-delta-ingestion or otlp-deltatocumulative";
 
 #[inline]
 fn check(kind: Kind, point: &Point) -> Result<(), String> {
@@ -416,8 +413,8 @@ fn classic<S: Sink>(
     emit(sink, INFINITE_BUCKET, 0.0, point.count as f64);
 }
 
-/// Whether a resource gets a `target_info`: it needs an identifying attribute to join on, and at least one other
-/// attribute.
+/// Whether a resource gets a `target_info`: it needs an identifying attribute to join on, and an attribute that
+/// becomes a label of its own.
 fn has_target_info(resource: &[u8], options: &Options) -> bool {
     let (mut has_identity, mut has_others) = (false, false);
     let result = attributes::for_each_field(resource, 1, |attribute| {
@@ -429,7 +426,7 @@ fn has_target_info(resource: &[u8], options: &Options) -> bool {
             Ok(())
         })
     });
-    result.is_ok() && has_identity && has_others
+    result.is_ok() && has_identity && (has_others || options.keep_identifying_attributes)
 }
 
 /// The exemplars of a data point, ascending by value.
@@ -451,7 +448,7 @@ fn decode_exemplar(exemplar: Exemplar) -> Option<Decoded> {
         exemplar::Value::AsDouble(value) => value,
         exemplar::Value::AsInt(value) => value as f64,
     };
-    let mut labels = Vec::new();
+    let mut labels = Vec::<(String, String)>::new();
     for (name, id) in [("trace_id", exemplar.trace_id), ("span_id", exemplar.span_id)] {
         if id.iter().any(|byte| *byte != 0) {
             let digits = id.iter().flat_map(|byte| [byte >> 4, byte & 15]);
@@ -460,8 +457,12 @@ fn decode_exemplar(exemplar: Exemplar) -> Option<Decoded> {
         }
     }
     let ids = labels.len();
-    labels.extend(exemplar.filtered_attributes.into_iter().map(attributes::pair));
-    let texts = labels.iter().flat_map(|(name, value): &(String, String)| [name, value]);
+    for (name, value) in exemplar.filtered_attributes.into_iter().map(attributes::pair) {
+        if labels[..ids].iter().all(|(id, _)| *id != name) {
+            labels.push((name, value));
+        }
+    }
+    let texts = labels.iter().flat_map(|(name, value)| [name, value]);
     if texts.map(|text| text.chars().count()).sum::<usize>() > EXEMPLAR_CHARS_MAX {
         labels.truncate(ids);
     }

@@ -76,7 +76,7 @@ fn every_otlp_metric_type_is_translated_to_prometheus_series() {
         r#"took_bucket{job="api",le="0.5"} 1 (histogram)"#,
         r#"took_bucket{job="api",le="5"} 3 # {trace_id="0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a"} 3 @5 (histogram)"#,
         r#"took_bucket{job="api",le="+Inf"} 6 (histogram)"#,
-        r#"size{job="api"} {count:4, sum:7, [-1e-128,1e-128]:1, (0.5,1]:1, (2,4]:2} (histogram)"#,
+        r#"size{job="api"} {count:4, sum:7, [-0,0]:1, (0.5,1]:1, (2,4]:2} (histogram)"#,
         r#"pause_sum{job="api"} 3 (summary)"#,
         r#"pause_count{job="api"} 2 (summary)"#,
         r#"pause{job="api",quantile="0.5"} 1.5 (summary)"#,
@@ -91,6 +91,37 @@ fn every_otlp_metric_type_is_translated_to_prometheus_series() {
     // not change.
     let packed = ExportMetricsServiceRequest::decode(&body[..]).unwrap().encode_to_vec();
     assert_eq!(read(&packed, &options).unwrap(), expected);
+}
+
+#[test]
+fn ids_of_an_exemplar_replace_attributes_of_the_same_name() {
+    // The replaced attribute does not count towards the length limit either.
+    let long = "x".repeat(200);
+    let others = attributes(&[("trace_id", &long), ("span_id", "logged")]);
+    let exemplar = json!({"asInt": 3, "traceId": "0a".repeat(16), "filteredAttributes": others});
+    let body = encode(
+        &[],
+        &[metric("n", "sum", 2, json!({"asInt": 1, "exemplars": [exemplar]}))],
+    );
+    let labels = format!(r#"{{span_id="logged",trace_id="{}"}}"#, "0a".repeat(16));
+    let expected = format!("n_total{{}} 1 # {labels} 3 @0 (counter)");
+    assert_eq!(read(&body, &Options::default()).unwrap(), [expected]);
+}
+
+#[test]
+fn resource_with_only_identifying_attributes_has_a_target_info_if_they_are_kept() {
+    let infos = |resource: &[(&str, &str)], keep_identifying_attributes| {
+        let options = Options {
+            keep_identifying_attributes,
+            ..Options::default()
+        };
+        let body = encode(resource, &[metric("level", "gauge", 0, json!({"asInt": 1}))]);
+        read(&body, &options).unwrap().split_off(1)
+    };
+    let expected = r#"target_info{job="api",service_name="api"} 1 (gauge  Target metadata)"#;
+    assert_eq!(infos(&[("service.name", "api")], true), [expected]);
+    assert_eq!(infos(&[("service.name", "api")], false), [""; 0]);
+    assert_eq!(infos(&[("service.namespace", "shop")], true), [""; 0]);
 }
 
 /// Returns the `instance` of a gauge with these resource and point attributes, and that of its `target_info`.

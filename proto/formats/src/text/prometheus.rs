@@ -1,9 +1,12 @@
-//! The Prometheus text format 0.0.4 and OpenMetrics 1.0, with quoted UTF-8 names.
+//! The Prometheus text format 0.0.4 and OpenMetrics 1.0 and 2.0, with quoted UTF-8 names.
 //!
-//! They differ in the unit of timestamps and in `# EOF`. Exemplars and `# UNIT` are accepted in both.
+//! They differ in the unit of timestamps and in `# EOF`. What OpenMetrics adds to a line is accepted in all of them.
 
+pub(crate) mod composite;
 mod created;
 pub(crate) mod declared;
+mod exemplars;
+mod expansion;
 
 pub use created::Created;
 
@@ -12,13 +15,14 @@ use super::{
     word,
 };
 use crate::sink::{Key, Locator, Pair, Series, Sink, quoted};
+use expansion::Expansion;
 use model::{
     label::METRIC_NAME,
     metadata::{Metadata, MetricType},
     sample::FloatSample,
     time::Timestamp,
 };
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 use tracing_mutex::parkinglot::Mutex;
 
 /// The value of [`Locator::detail`] for a sample without metadata. Otherwise that field is the offset of the metadata
@@ -32,10 +36,15 @@ const EOF: &[u8] = b"# EOF";
 
 type Label<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
+/// The position of a line with a composite value, and its series.
+type Expanded = (Range<usize>, Result<Box<Expansion>, String>);
+
 /// A request body in the Prometheus or OpenMetrics text format.
 pub struct Document<'a> {
     pub(crate) body: &'a [u8],
     is_open_metrics: bool,
+    /// Whether `_created` lines hold start timestamps, as in OpenMetrics 1.0.
+    has_created: bool,
     lacks_eof: bool,
     /// Whether an unfinished last line was removed from `body`.
     is_cut: bool,
@@ -44,6 +53,8 @@ pub struct Document<'a> {
     extra: ExtraLabels,
     /// Caches the most recently decoded family metadata, with the offset of its comments in the body.
     family: Mutex<Option<(u32, Metadata)>>,
+    /// Caches the most recently decoded composite value, so that its line is not parsed once for each series.
+    expanded: Mutex<Option<Expanded>>,
 }
 
 #[derive(Default)]
@@ -57,14 +68,29 @@ pub(crate) struct Cursor {
 /// The parts of a sample line.
 struct Line<'a> {
     series: &'a [u8],
-    /// The unparsed text of the value and the optional timestamp.
+    /// The unparsed text of the value and the optional timestamps.
     numbers: &'a [u8],
-    exemplar: Option<&'a [u8]>,
+    exemplars: Option<&'a [u8]>,
+}
+
+/// What follows the labels of a sample or an exemplar.
+struct Numbers<'a> {
+    value: Written<'a>,
+    /// The unparsed timestamp, which is empty if there is none.
+    time: &'a [u8],
+    start: Option<Timestamp>,
+}
+
+/// A value as a line has it.
+enum Written<'a> {
+    Float(f64),
+    /// The unparsed text between the braces.
+    Composite(&'a [u8]),
 }
 
 impl<'a> Document<'a> {
     /// Creates a decoder for `body`. The body is read as OpenMetrics if it ends with `# EOF`, or if
-    /// `content_type` is OpenMetrics. `query` is the URL's query string, and `now` is the timestamp for samples that
+    /// `content_type`, in lower case, is OpenMetrics. `query` is the URL's query string, and `now` is the timestamp for samples that
     /// have none.
     pub fn new(body: &'a [u8], content_type: &str, query: &str, now: Timestamp) -> Result<Self, String> {
         let body = utf8_body(body)?;
@@ -75,15 +101,18 @@ impl<'a> Document<'a> {
         // does. Scripts often omit the line feed.
         let (lines, rest) = body.split_at(memchr::memrchr(b'\n', body).map_or(0, |at| at + 1));
         let is_cut = lacks_eof && body.starts_with(b"#") && !first_entry(rest).is_empty() && !has_timestamp(rest);
+        let is_version_2 = content_type.replace('"', "").contains("version=2.");
         let mut document = Self {
             body: if is_cut { lines } else { body },
             is_open_metrics: has_eof || lacks_eof,
+            has_created: (has_eof || lacks_eof) && !is_version_2,
             lacks_eof,
             is_cut,
             default_time: now,
             created: Created::Sample,
             extra: ExtraLabels::default(),
             family: Mutex::default(),
+            expanded: Mutex::default(),
         };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             match &*name {
@@ -177,7 +206,7 @@ impl<'a> Document<'a> {
     #[inline]
     fn sample(
         &self,
-        (line, start): (&'a [u8], Timestamp),
+        (line, created): (&'a [u8], Timestamp),
         has_hash: bool,
         family: Key,
         locator: Locator,
@@ -185,21 +214,27 @@ impl<'a> Document<'a> {
         sink: &mut impl Sink,
     ) -> Result<(), String> {
         let line = split(line, has_hash)?;
-        let (value, time) = value_and_time(line.numbers)?;
+        let Numbers { value, time, start } = numbers(line.numbers)?;
         if time != last_time.0 {
             *last_time = (time, self.timestamp(time)?);
         }
-        if let Some(text) = line.exemplar {
-            exemplar(text, sink).map_err(|cause| format!("invalid exemplar: {cause}"))?;
-        }
-        let at = last_time.1;
+        let (at, start) = (last_time.1, start.unwrap_or(created));
         let key = sink.combine(family, sink.hash(line.series));
+        let value = match value {
+            Written::Float(value) => value,
+            Written::Composite(text) => {
+                return expansion::fill((text, line.exemplars), (key, locator), (at, start), sink);
+            }
+        };
+        if let Some(text) = line.exemplars {
+            exemplars::add(&mut exemplars::read(text)?, sink);
+        }
         sink.float(key, locator, FloatSample { at, value, start });
         Ok(())
     }
 
     pub(crate) fn read_created_as(&mut self, created: Created) {
-        if self.is_open_metrics {
+        if self.has_created {
             self.created = created;
         }
     }
@@ -216,26 +251,60 @@ impl<'a> Document<'a> {
     }
 
     pub(crate) fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
-        let start = locator.offset as usize;
-        let line = skip_blanks(&self.body[start..line_end(self.body, start)]);
-        // Parse exactly the bytes from which the series key was computed.
-        let (labels, rest) = labels(split(line, line.contains(&b'#'))?.series)?;
-        if !rest.is_empty() {
-            return Err(format!("unexpected {} after the labels", quoted(rest)));
-        }
-        let mut pairs = pairs(&labels);
-        self.extra.apply(&mut pairs);
         let mut family = self.family.lock();
         if family.as_ref().map(|(offset, _)| *offset) != Some(locator.detail) {
             *family = (locator.detail != NO_FAMILY).then(|| (locator.detail, self.metadata(locator.detail as usize)));
         }
-        let name = pairs.iter().find(|(name, _)| *name == METRIC_NAME.as_bytes());
         let metadata = family.as_ref().map(|(_, metadata)| metadata);
-        Ok(read(Series {
+        let offset = locator.offset as usize;
+        if offset > 0 && self.body[offset - 1] != b'\n' {
+            return self.part(offset, metadata, read);
+        }
+        let line = skip_blanks(&self.body[offset..line_end(self.body, offset)]);
+        // Parse exactly the bytes from which the series key was computed.
+        let labels = series_labels(split(line, line.contains(&b'#'))?.series)?;
+        let pairs = pairs(&labels);
+        let name = pairs.iter().find(|(name, _)| *name == METRIC_NAME.as_bytes());
+        let metadata = metadata.filter(|metadata| name.is_some_and(|(_, name)| is_member(name, metadata)));
+        Ok(self.complete(pairs, metadata, read))
+    }
+
+    /// Like [`Self::series`], for a series of a composite value. [`expansion::fill`] defines `offset`.
+    fn part<R>(
+        &self,
+        offset: usize,
+        metadata: Option<&Metadata>,
+        read: impl FnOnce(Series<'_>) -> R,
+    ) -> Result<R, String> {
+        let mut expanded = self.expanded.lock();
+        expanded.take_if(|(line, _)| !line.contains(&offset));
+        let (line, expansion) = expanded.get_or_insert_with(|| {
+            let start = memchr::memrchr(b'\n', &self.body[..offset]).map_or(0, |at| at + 1);
+            let line = start..line_end(self.body, offset);
+            let expansion = Expansion::new(skip_blanks(&self.body[line.clone()]));
+            (line, expansion.map(Box::new))
+        });
+        let expansion = expansion.as_ref().map_err(String::clone)?;
+        let (metadata, role) = (
+            expansion.own(metadata)?,
+            expansion.composite.parts[offset - line.start - 1].0,
+        );
+        Ok(expansion.with_labels(role, |pairs| self.complete(pairs, metadata, read)))
+    }
+
+    /// Passes a series to `read`, with the request's extra labels.
+    fn complete<'p, R>(
+        &'p self,
+        mut pairs: Vec<Pair<'p>>,
+        metadata: Option<&Metadata>,
+        read: impl FnOnce(Series<'_>) -> R,
+    ) -> R {
+        self.extra.apply(&mut pairs);
+        read(Series {
             labels: &pairs,
-            metadata: metadata.filter(|metadata| name.is_some_and(|(_, name)| is_member(name, metadata))),
+            metadata,
             is_typed: true,
-        }))
+        })
     }
 
     /// Parses one family's metadata from the comment lines that begin at `offset`.
@@ -285,45 +354,87 @@ fn is_member(name: &[u8], metadata: &Metadata) -> bool {
         .is_some_and(|suffix| suffix.is_empty() || suffixes.iter().any(|known| known.as_bytes() == suffix))
 }
 
-/// Splits a sample line. Without a `#` there is no exemplar, so the last brace ends the series and the labels need not
-/// be read; they are checked when the series is decoded.
+/// Splits a sample line. Without an exemplar or a composite value, the last brace ends the series and the labels need
+/// not be read; they are checked when the series is decoded.
 #[inline]
 fn split(line: &[u8], has_hash: bool) -> Result<Line<'_>, String> {
     let series_len = match has_hash {
         true => line.len() - labels(line)?.1.len(),
-        false => memchr::memrchr(b'}', line).map_or_else(|| word(line).0.len(), |brace| brace + 1),
+        false => match memchr::memrchr(b'}', line) {
+            None => word(line).0.len(),
+            Some(brace) if matches!(line[..brace], [.., b'"' | b',' | b'{' | b' ']) => brace + 1,
+            Some(brace) => before_composite(line).unwrap_or(brace + 1),
+        },
     };
     let (series, rest) = line.split_at(series_len);
-    let (numbers, exemplar) = match has_hash {
+    let (numbers, exemplars) = match has_hash {
         true => split_at_first(rest, |byte| byte == b'#'),
         false => (rest, &[][..]),
     };
     Ok(Line {
         series,
         numbers,
-        exemplar: exemplar.get(1..),
+        exemplars: exemplars.get(1..),
     })
 }
 
-/// Splits the text after a series' labels into the parsed value and the unparsed timestamp, which is empty if there is
-/// none.
-#[inline]
-fn value_and_time(numbers: &[u8]) -> Result<(f64, &[u8]), String> {
-    let (text, rest) = word(numbers);
-    let (time, rest) = word(rest);
-    match float(text) {
-        Some(value) if skip_blanks(rest).is_empty() => Ok((value, time)),
-        Some(_) => Err(format!("unexpected {} after the timestamp", quoted(skip_blanks(rest)))),
-        None if text.is_empty() => Err("the value is missing".to_owned()),
-        None => Err(format!("invalid value {}: expected a number", quoted(text))),
+/// The length of a line's series, if a composite value follows it.
+#[inline(never)]
+fn before_composite(line: &[u8]) -> Option<usize> {
+    let (_, rest) = labels(line).ok()?;
+    skip_blanks(rest).starts_with(b"{").then_some(line.len() - rest.len())
+}
+
+/// Parses `VALUE [TIMESTAMP] [st@START]`.
+#[inline(always)]
+fn numbers(text: &[u8]) -> Result<Numbers<'_>, String> {
+    let (text, rest) = word(text);
+    let value = match float(text) {
+        Some(value) => Written::Float(value),
+        None => Written::Composite(within_braces(text)?),
+    };
+    let (time, start) = match word(rest) {
+        (time, rest) if time.first() != Some(&b's') && skip_blanks(rest).is_empty() => (time, None),
+        _ => time_and_start(rest)?,
+    };
+    Ok(Numbers { value, time, start })
+}
+
+/// Returns the inside of a value that is not a number.
+#[inline(never)]
+fn within_braces(value: &[u8]) -> Result<&[u8], String> {
+    match value {
+        [b'{', inside @ .., b'}'] => Ok(inside),
+        [b'{', ..] => Err("a value in braces must end with \"}\" and have no spaces".to_owned()),
+        [] => Err("the value is missing".to_owned()),
+        _ => Err(format!("invalid value {}: expected a number", quoted(value))),
     }
 }
 
-/// Whether a sample line has all ten digits of a timestamp in seconds, which proves that its value was not truncated.
+/// Parses `[TIMESTAMP] [st@START]`.
+#[inline(never)]
+fn time_and_start(text: &[u8]) -> Result<(&[u8], Option<Timestamp>), String> {
+    let (time, rest) = match word(text) {
+        (first, _) if first.starts_with(b"st@") => (&[][..], text),
+        words => words,
+    };
+    let (start, rest) = match word(rest) {
+        ([b's', b't', b'@', start @ ..], rest) => (Some(seconds(start)?), rest),
+        _ => (None, rest),
+    };
+    match skip_blanks(rest) {
+        [] => Ok((time, start)),
+        rest => Err(format!("unexpected {} after the timestamp", quoted(rest))),
+    }
+}
+
+/// Whether a sample line has all ten digits of a timestamp in seconds, and of its start timestamp if there is one. That
+/// proves that its value was not truncated.
 fn has_timestamp(line: &[u8]) -> bool {
     let line = skip_blanks(line);
-    let numbers = split(line, line.contains(&b'#')).and_then(|line| value_and_time(line.numbers));
-    numbers.is_ok_and(|(_, time)| float(time).is_some_and(|seconds| seconds >= 1e9))
+    let is_whole = |at: Timestamp| at >= 1_000_000_000_000;
+    let numbers = split(line, line.contains(&b'#')).and_then(|line| numbers(line.numbers));
+    numbers.is_ok_and(|numbers| seconds(numbers.time).is_ok_and(is_whole) && numbers.start.is_none_or(is_whole))
 }
 
 fn seconds(text: &[u8]) -> Result<Timestamp, String> {
@@ -335,16 +446,12 @@ fn seconds(text: &[u8]) -> Result<Timestamp, String> {
     }
 }
 
-fn exemplar(text: &[u8], sink: &mut impl Sink) -> Result<(), String> {
-    let text = skip_blanks(text);
-    if !text.starts_with(b"{") {
-        return Err("expected {labels} after \"#\"; a comment needs a line of its own".to_owned());
+/// Parses the series of a [`Line`].
+fn series_labels(series: &[u8]) -> Result<Vec<Label<'_>>, String> {
+    match labels(series)? {
+        (labels, []) => Ok(labels),
+        (_, rest) => Err(format!("unexpected {} after the labels", quoted(rest))),
     }
-    let (labels, rest) = labels(text)?;
-    let (value, time) = value_and_time(rest)?;
-    let at = if time.is_empty() { 0 } else { seconds(time)? };
-    sink.exemplar(&pairs(&labels), value, at);
-    Ok(())
 }
 
 fn pairs<'a>(labels: &'a [Label<'_>]) -> Vec<Pair<'a>> {
@@ -365,8 +472,10 @@ fn labels(text: &[u8]) -> Result<(Vec<Label<'_>>, &[u8]), String> {
         }
         labels.push(named(Cow::Borrowed(name)));
     }
-    let Some(mut rest) = skip_blanks(after_name).strip_prefix(b"{") else {
-        return Ok((labels, after_name));
+    let mut rest = match (after_name, skip_blanks(after_name)) {
+        ([b'{', rest @ ..], _) => rest,
+        (_, next @ [b'{', rest @ ..]) if !composite::begins(next) => rest,
+        _ => return Ok((labels, after_name)),
     };
     while labels.len() < LABELS_MAX {
         rest = skip_blanks(rest);

@@ -6,6 +6,10 @@ use super::{
     layout::{Sparse, between, coarser, regrouped, shared_bounds},
 };
 
+/// What Narthex 0.5 and Prometheus before 3.17 store for an OTLP zero threshold of 0. A step from it to 0 is an upgrade
+/// of the server, and no reset of the counter.
+const STORED_FOR_ZERO: f64 = 1e-128;
+
 impl Histogram {
     /// Returns whether both histograms have the same bucket boundaries.
     pub fn has_layout_of(&self, other: &Histogram) -> bool {
@@ -30,19 +34,23 @@ impl Histogram {
         if self.uses_custom_buckets() {
             return custom_buckets_decreased(previous, self);
         }
-        if self.schema > previous.schema || self.zero_threshold < previous.zero_threshold {
+        let own = match (previous.zero_threshold, self.zero_threshold) {
+            (STORED_FOR_ZERO, 0.0) => STORED_FOR_ZERO,
+            (_, own) => own,
+        };
+        if self.schema > previous.schema || own < previous.zero_threshold {
             return true;
         }
-        let (zero_count, threshold) = previous.zero_count_within(self.zero_threshold);
+        let (zero_count, threshold) = previous.zero_count_within(own);
         // A new zero threshold that splits a populated bucket of the previous histogram implies a reset.
-        if threshold != self.zero_threshold || self.zero_count < zero_count {
+        if threshold != own || self.zero_count < zero_count {
             return true;
         }
         let side = |spans: &[Span], counts: &[f64], schema: i32| {
             let entries = regrouped(Indexed::new(spans, counts), coarser(schema, self.schema), |a, b| a + b);
             entries
                 .into_iter()
-                .filter(|&(index, _)| bound(index, self.schema) > self.zero_threshold)
+                .filter(|&(index, _)| bound(index, self.schema) > own)
                 .collect::<Vec<_>>()
         };
         any_bucket_decreased(
@@ -155,6 +163,10 @@ mod tests {
         };
         assert!(!zero(0.5, 1.0).is_reset_since(&zero(0.25, 1.0)));
         assert!(zero(0.25, 1.0).is_reset_since(&zero(0.5, 1.0)));
+        assert!(zero(0.0, 1.0).is_reset_since(&zero(2f64.powi(-128), 1.0)));
+        assert!(!zero(0.0, 1.0).is_reset_since(&zero(1e-128, 1.0)));
+        assert!(!zero(1e-128, 1.0).is_reset_since(&zero(0.0, 1.0)));
+        assert!(zero(0.0, 0.0).is_reset_since(&zero(1e-128, 1.0)));
         assert!(
             zero(1.5, 9.0).is_reset_since(&zero(0.5, 1.0)),
             "1.5 cuts the bucket (1,2]"

@@ -1,6 +1,6 @@
-//! Start timestamps from the `_created` lines of OpenMetrics, each of which follows the samples that it describes.
+//! Start timestamps from the `_created` lines of OpenMetrics 1.0, each of which follows the samples that it describes.
 
-use super::{Comment, Content, Document, comment, labels, split, value_and_time};
+use super::{Comment, Content, Document, Written, comment, labels, numbers, split};
 use crate::text::{line_end, skip_blanks};
 use model::{label::METRIC_NAME, metadata::MetricType, time::Timestamp};
 
@@ -97,6 +97,8 @@ impl Lookahead {
 
 /// Parses the value of a `_created` line as a timestamp, truncated to milliseconds as in Prometheus.
 fn start_in(line: &[u8]) -> Option<Timestamp> {
-    let (seconds, _) = value_and_time(split(line, line.contains(&b'#')).ok()?.numbers).ok()?;
-    seconds.is_finite().then_some((seconds * 1000.0) as Timestamp)
+    match numbers(split(line, line.contains(&b'#')).ok()?.numbers).ok()?.value {
+        Written::Float(seconds) if seconds.is_finite() => Some((seconds * 1000.0) as Timestamp),
+        _ => None,
+    }
 }

@@ -1,7 +1,8 @@
 //! Reads a body as the Pushgateway does: metadata comments apply to their family wherever they appear.
 
 use super::{
-    Comment, Content, Document, comment_with, is_member, labels, line_error, pairs, split, unescape, value_and_time,
+    Comment, Content, Document, Numbers, Written, comment_with, composite::Value, expansion::Expansion, is_member,
+    line_error, numbers, pairs, series_labels, split, unescape,
 };
 use crate::{
     sink::{Pair, quoted},
@@ -72,24 +73,29 @@ impl<'a> Document<'a> {
     /// Calls `take` for each sample with its family's metadata, its labels, its value and whether it has a timestamp.
     pub(crate) fn read_declared<E: From<String>>(
         &self,
-        mut take: impl FnMut(Option<&Metadata>, &[Pair<'_>], f64, bool) -> Result<(), E>,
+        mut take: impl FnMut(Option<&Metadata>, &[Pair<'_>], &Value, bool) -> Result<(), E>,
     ) -> Result<(), E> {
         let families = self.families()?;
         for (start, line) in self.entries().filter(|(_, line)| line[0] != b'#') {
             let invalid = |cause| line_error(self.body, start, line, cause);
             let parts = split(line, line.contains(&b'#')).map_err(invalid)?;
-            let (value, time) = value_and_time(parts.numbers).map_err(invalid)?;
-            let (labels, rest) = labels(parts.series).map_err(invalid)?;
-            if !rest.is_empty() {
-                return Err(invalid(format!("unexpected {} after the labels", quoted(rest))).into());
-            }
-            if parts.exemplar.is_some_and(|text| !skip_blanks(text).starts_with(b"{")) {
+            let Numbers { value, time, .. } = numbers(parts.numbers).map_err(invalid)?;
+            if parts.exemplars.is_some_and(|text| !skip_blanks(text).starts_with(b"{")) {
                 return Err(invalid("a comment needs a line of its own".to_owned()).into());
             }
+            let Written::Float(value) = value else {
+                let expansion = Expansion::new(line).map_err(invalid)?;
+                let family = expansion.own(families.get(&expansion.name[..])).map_err(invalid)?;
+                for (role, value) in &expansion.composite.parts {
+                    expansion.with_labels(*role, |pairs| take(family, &pairs, value, !time.is_empty()))?;
+                }
+                continue;
+            };
+            let labels = series_labels(parts.series).map_err(invalid)?;
             let pairs = pairs(&labels);
             let name = pairs.iter().find(|(name, _)| *name == METRIC_NAME.as_bytes());
             let family = name.and_then(|(_, name)| self.family_of(&families, name));
-            take(family, &pairs, value, !time.is_empty())?;
+            take(family, &pairs, &Value::Float(value), !time.is_empty())?;
         }
         Ok(())
     }
