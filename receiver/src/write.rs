@@ -16,7 +16,7 @@ use crate::rejections::Example;
 use crate::{
     decode::{
         MalformedRequest, Request, Slice, THROTTLED_NEW_SERIES, Work, foreign,
-        headers::{self, Refusal, Version},
+        headers::{self, Negotiated, Refusal, Version},
         v1, v2,
     },
     deltas::Totals,
@@ -134,12 +134,16 @@ pub struct Ingested {
 /// An error that aborts a request.
 enum Stop {
     Refused(StatusCode, Fault),
+    Unsupported(Negotiated, Fault),
     Unavailable(Fault, Duration),
 }
 
 impl From<Refusal> for Stop {
     fn from(refusal: Refusal) -> Self {
-        Stop::Refused(refusal.status, refusal.fault)
+        match refusal.unsupported {
+            Some(header) => Stop::Unsupported(header, refusal.fault),
+            None => Stop::Refused(StatusCode::BAD_REQUEST, refusal.fault),
+        }
     }
 }
 
@@ -158,12 +162,14 @@ impl From<PushError> for Stop {
 
 impl From<CompressionError> for Stop {
     fn from(error: CompressionError) -> Self {
-        let status = match error {
-            CompressionError::WrongEncoding(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            CompressionError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-            CompressionError::Corrupt { .. } | CompressionError::SnappyFramed => StatusCode::BAD_REQUEST,
-        };
-        Stop::Refused(status, error.to_string().into())
+        let fault = error.to_string().into();
+        match error {
+            CompressionError::WrongEncoding(_) => Stop::Unsupported(Negotiated::Encoding, fault),
+            CompressionError::TooLarge { .. } => Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, fault),
+            CompressionError::Corrupt { .. } | CompressionError::SnappyFramed => {
+                Stop::Refused(StatusCode::BAD_REQUEST, fault)
+            }
+        }
     }
 }
 
@@ -408,6 +414,10 @@ impl Receiver {
             .map_or(self.series_cache.hasher(), |filter| &filter.hasher);
         symbols.clear();
         if version == Version::V2 {
+            if encoding == Encoding::Identity && is_not_protobuf(body) {
+                let text = "the Content-Encoding header says identity, but the body is not uncompressed protobuf";
+                return Err(Stop::Unsupported(Negotiated::Encoding, text.into()));
+            }
             let series_cache = &self.series_cache;
             let is_repeated = |table| series_cache.is_repeated_table(table);
             symbols.read(body, hasher, self.settings.symbols_max, is_repeated)?;
@@ -749,6 +759,7 @@ impl Receiver {
                 )
             },
             Err(Stop::Refused(status, text)) => WriteResponse::refused(status, text),
+            Err(Stop::Unsupported(header, text)) => WriteResponse::unsupported(header, text),
             Err(Stop::Unavailable(text, retry_after)) => WriteResponse::unavailable(text, retry_after, &*self.env.rng),
         }
     }
@@ -834,8 +845,8 @@ fn other_version(version: Version) -> Stop {
         Version::V1 => (Version::V1, Version::V2),
         Version::V2 => (Version::V2, Version::V1),
     };
-    Stop::Refused(
-        StatusCode::UNSUPPORTED_MEDIA_TYPE,
+    Stop::Unsupported(
+        Negotiated::Type,
         format!(
             "the headers declare remote write {}, but the body is a remote write {} message",
             declared.as_str(),
@@ -856,4 +867,20 @@ fn is_other_message(body: &[u8]) -> bool {
         }
     }
     !body.is_empty()
+}
+
+/// Returns whether `body` stops being valid protobuf before its first field of remote write, as compressed data
+/// does.
+#[cold]
+fn is_not_protobuf(body: &[u8]) -> bool {
+    let mut reader = proto::protobuf::Reader::new(body);
+    let is_own = |tag: proto::protobuf::Tag| tag.field <= 5 && tag.wire == proto::protobuf::wire::BYTES;
+    loop {
+        match reader.tag() {
+            Ok(None) => return false,
+            Ok(Some(tag)) if is_own(tag) => return false,
+            Ok(Some(tag)) if reader.skip(tag).is_ok() => {}
+            _ => return true,
+        }
+    }
 }

@@ -183,7 +183,7 @@ const WRITE: OtherCall = OtherCall {
             "The samples named in the body were rejected permanently; the others are stored.",
             PLAIN,
         ),
-        ("415", "Unsupported content encoding or message type.", PLAIN),
+        ("415", "Unsupported content encoding or type.", PLAIN),
         ("503", "Temporary failure; retry the request.", PLAIN),
     ],
 };

@@ -7,11 +7,11 @@ use axum::{
     body::Body,
     extract::{ConnectInfo, Path, Request, State},
     response::{IntoResponse, Response},
-    routing::{MethodRouter, get},
+    routing::get,
 };
 use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
-use http::{HeaderMap, Method, StatusCode, request::Parts};
+use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 use http_body_util::BodyExt;
 use model::access::Selector;
 use std::net::{IpAddr, SocketAddr};
@@ -54,13 +54,13 @@ pub fn routes(receiver: Arc<Receiver>) -> Router {
         let write = |State(receiver): State<Arc<Receiver>>, request: Request| {
             respond(receiver, None, peer_of(&request), request)
         };
-        router = router.route(path, help().post(write));
+        router = router.route(path, get(other_method).post(write).fallback(other_method));
     }
     for path in TENANT_PATHS {
         let write = |State(receiver): State<Arc<Receiver>>, Path(tenant): Path<String>, request: Request| {
             respond(receiver, Some(tenant), peer_of(&request), request)
         };
-        router = router.route(path, help().post(write));
+        router = router.route(path, get(other_method).post(write).fallback(other_method));
     }
     router.with_state(receiver)
 }
@@ -86,8 +86,15 @@ pub(crate) fn peer_of(request: &Request) -> Option<IpAddr> {
     peer.map(|peer| peer.0.ip())
 }
 
-fn help() -> MethodRouter<Arc<Receiver>> {
-    get(|| async { HELP })
+/// Responds to a request that is not a POST. One with a body is meant as a write, so it must not succeed.
+async fn other_method(State(receiver): State<Arc<Receiver>>, request: Request) -> Response {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    let timeout = receiver.env.clock.sleep(receiver.settings.body_timeout);
+    let drain = std::pin::pin!(drain_body(request.into_body()));
+    match select(drain, timeout).await {
+        Either::Left((0, _)) if is_read => HELP.into_response(),
+        _ => (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "GET,HEAD,POST")], HELP).into_response(),
+    }
 }
 
 async fn respond(receiver: Arc<Receiver>, tenant: Option<String>, peer: Option<IpAddr>, request: Request) -> Response {
@@ -209,7 +216,7 @@ async fn read_frames(
 }
 
 fn declared_len(headers: &HeaderMap) -> Option<usize> {
-    headers.get(http::header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+    headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
 /// Drains the rest of the body and returns a 413 that states the limit.
@@ -219,9 +226,9 @@ async fn too_large(body: Body, limit: usize) -> WriteResponse {
     WriteResponse::refused(StatusCode::PAYLOAD_TOO_LARGE, text)
 }
 
-/// Reads and discards up to [`DRAIN_BYTES_MAX`] of a body. A client that is still sending when the connection closes
-/// never sees the response.
-async fn drain_body(mut body: Body) {
+/// Reads and discards up to [`DRAIN_BYTES_MAX`] of a body, and returns how many. A client that is still sending when
+/// the connection closes never sees the response.
+async fn drain_body(mut body: Body) -> usize {
     let mut drained = 0;
     while drained < DRAIN_BYTES_MAX {
         match body.frame().await {
@@ -229,4 +236,5 @@ async fn drain_body(mut body: Body) {
             Some(Err(_)) | None => break,
         }
     }
+    drained
 }

@@ -1,9 +1,9 @@
 //! Reads protocol version, encoding and tenant from the headers of a write.
 //!
-//! Only an unsupported encoding or message type gets 415, because senders respond to it by trying another. An invalid
+//! Only an unsupported encoding or content type gets 415, because senders respond to it by trying another. An invalid
 //! tenant gets 400.
 
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 use model::{
     error::{ErrorKind, Fault},
     tenant::{TENANT_HEADERS, Tenant, tenant_of},
@@ -33,24 +33,50 @@ const MEDIA_TYPE: &str = "application/x-protobuf";
 const V1_MESSAGE: &str = "prometheus.WriteRequest";
 const V2_MESSAGE: &str = "io.prometheus.write.v2.Request";
 
+/// The modes of remote write 2.0. Each only narrows what a sender may send, so all are read alike.
+const MODES: [&str; 3] = ["none", "stateless", "stateless-st"];
+
+/// A header that senders negotiate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Negotiated {
+    Type,
+    Encoding,
+}
+
+impl Negotiated {
+    /// The response header that lists the supported values.
+    pub(crate) fn offer(self) -> (HeaderName, HeaderValue) {
+        match self {
+            Self::Encoding => (header::ACCEPT_ENCODING, HeaderValue::from_static("snappy, zstd, gzip")),
+            Self::Type => {
+                let v2 = format!("{MEDIA_TYPE};proto={V2_MESSAGE}");
+                let modes = MODES.map(|mode| format!("{v2};mode={mode}")).join(", ");
+                let all = format!("{v2}, {modes}, {MEDIA_TYPE};proto={V1_MESSAGE}, {MEDIA_TYPE}");
+                (header::ACCEPT, all.try_into().expect("the types are ASCII"))
+            }
+        }
+    }
+
+    fn refuse(self, text: String) -> Refusal {
+        Refusal {
+            unsupported: Some(self),
+            fault: text.into(),
+        }
+    }
+}
+
 /// A rejection based on a request's headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refusal {
-    pub(crate) status: StatusCode,
+    /// The header whose value is unsupported, or `None` if the request is invalid.
+    pub(crate) unsupported: Option<Negotiated>,
     pub(crate) fault: Fault,
 }
 
 impl Refusal {
-    fn unsupported(text: String) -> Self {
-        Self {
-            status: StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            fault: text.into(),
-        }
-    }
-
     fn bad_tenant(text: String) -> Self {
         Self {
-            status: StatusCode::BAD_REQUEST,
+            unsupported: None,
             fault: ErrorKind::InvalidTenant.because(text),
         }
     }
@@ -65,10 +91,9 @@ pub(crate) fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
     let Some(value) = headers.get(header::CONTENT_TYPE) else {
         return Ok(by_number);
     };
+    let refuse = |text| Err(Negotiated::Type.refuse(text));
     let Ok(value) = value.to_str() else {
-        return Err(Refusal::unsupported(
-            "the Content-Type header is not valid text".to_owned(),
-        ));
+        return refuse("the Content-Type header is not valid text".to_owned());
     };
     let mut parts = value.split(';').map(str::trim);
     let media_type = parts.next().unwrap_or_default();
@@ -76,20 +101,44 @@ pub(crate) fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
         return Ok(by_number);
     }
     if !media_type.eq_ignore_ascii_case(MEDIA_TYPE) {
-        return Err(Refusal::unsupported(format!(
+        return refuse(format!(
             "content type {media_type:?} is not supported; remote write is {MEDIA_TYPE}"
-        )));
+        ));
     }
-    let message = parts
-        .filter_map(|part| part.split_once('='))
-        .find(|(name, _)| name.trim().eq_ignore_ascii_case("proto"))
-        .map(|(_, message)| message.trim().trim_matches('"'));
-    match message {
-        None | Some(V1_MESSAGE) => Ok(Version::V1),
-        Some(V2_MESSAGE) => Ok(Version::V2),
-        Some(other) => Err(Refusal::unsupported(format!(
+    let (mut message, mut mode, mut unknown) = (None, None, None);
+    for part in parts.filter(|part| !part.is_empty()) {
+        let (name, value) = part.split_once('=').unwrap_or((part, ""));
+        let is = |known: &str| name.trim().eq_ignore_ascii_case(known);
+        let slot = match (is("proto"), is("mode")) {
+            (true, _) => &mut message,
+            (_, true) => &mut mode,
+            // HTTP libraries add a charset by themselves.
+            _ if is("charset") => continue,
+            _ => {
+                unknown = Some(name);
+                continue;
+            }
+        };
+        let value = value.trim().trim_matches('"');
+        if *slot.get_or_insert(value) != value {
+            return refuse(format!("the content type has two values of {name}"));
+        }
+    }
+    match (message.unwrap_or(V1_MESSAGE), mode, unknown) {
+        // Remote write 1.0 has no rules for parameters, and its senders drop their samples after a 415.
+        (V1_MESSAGE, None, _) => Ok(Version::V1),
+        (V1_MESSAGE, Some(_), _) => refuse(format!("a mode needs the message type {V2_MESSAGE}")),
+        (V2_MESSAGE, _, Some(name)) => refuse(format!(
+            "content type parameter {name:?} is not supported; supported are proto and mode"
+        )),
+        (V2_MESSAGE, Some(mode), _) if !MODES.contains(&mode) => refuse(format!(
+            "mode {mode:?} is not supported; supported are {}",
+            MODES.join(", ")
+        )),
+        (V2_MESSAGE, ..) => Ok(Version::V2),
+        (other, ..) => refuse(format!(
             "message type {other:?} is not supported; supported are {V1_MESSAGE} and {V2_MESSAGE}"
-        ))),
+        )),
     }
 }
 
@@ -108,7 +157,7 @@ pub(crate) fn encoding(headers: &HeaderMap) -> Result<Encoding, Refusal> {
     };
     let supported = Encoding::from_header(named).filter(|_| values.next().is_none());
     supported.ok_or_else(|| {
-        Refusal::unsupported(format!(
+        Negotiated::Encoding.refuse(format!(
             "content encoding {:?} is not supported; supported are snappy (block format), zstd, gzip and identity, \
              one at a time",
             named.unwrap_or_default()
@@ -146,7 +195,6 @@ pub(crate) fn tenant(headers: &HeaderMap, in_path: Option<&str>) -> Result<Tenan
 #[cfg(test)]
 mod tests {
     use super::*;
-    use http::HeaderValue;
 
     fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
         let mut headers = HeaderMap::new();
@@ -176,6 +224,25 @@ mod tests {
             "application/x-protobuf;proto=io.prometheus.write.v2.Request",
             Some(Version::V2),
         );
+        for (parameters, is_supported) in [
+            (";mode=none", true),
+            ("; MODE=\"stateless\"", true),
+            (";mode=stateless-st;", true),
+            (";charset=utf-8", true),
+            (";mode=stateful", false),
+            (";mode=", false),
+            (";mode=\"\"", false),
+            (";mode=none;mode=stateless", false),
+            (";delta=true", false),
+            (";delta", false),
+        ] {
+            let expected = is_supported.then_some(Version::V2);
+            check(&format!("{MEDIA_TYPE};proto={V2_MESSAGE}{parameters}"), expected);
+            check(&format!("{MEDIA_TYPE}{parameters};proto={V2_MESSAGE}"), expected);
+        }
+        check("application/x-protobuf;version=0.1.0", Some(Version::V1));
+        check("application/x-protobuf;mode=stateless", None);
+        check("application/x-protobuf;proto=prometheus.WriteRequest;mode=none", None);
         check("application/x-protobuf;proto=other", None);
         check("application/json", None);
         check("image/png", None);
@@ -233,8 +300,8 @@ mod tests {
             &[("content-encoding", "snappy"), ("content-encoding", "gzip")],
         ] {
             assert_eq!(
-                encoding(&headers(pairs)).unwrap_err().status,
-                StatusCode::UNSUPPORTED_MEDIA_TYPE
+                encoding(&headers(pairs)).unwrap_err().unsupported,
+                Some(Negotiated::Encoding)
             );
         }
     }

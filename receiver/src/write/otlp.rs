@@ -124,11 +124,12 @@ impl Receiver {
 /// Replaces the error of a failed remote write request with a clear message if `body` is actually OTLP.
 #[cold]
 pub(super) fn explain_misdirected(stop: Stop, body: &[u8]) -> Stop {
+    let text = || "the body is OTLP, not remote write; send it to /v1/metrics".into();
     match stop {
-        Stop::Refused(status, _) if status != StatusCode::PAYLOAD_TOO_LARGE && otlp::is_export(body) => Stop::Refused(
-            status,
-            "the body is OTLP, not remote write; send it to /v1/metrics".into(),
-        ),
+        Stop::Refused(status, _) if status != StatusCode::PAYLOAD_TOO_LARGE && otlp::is_export(body) => {
+            Stop::Refused(status, text())
+        }
+        Stop::Unsupported(header, _) if otlp::is_export(body) => Stop::Unsupported(header, text()),
         stop => stop,
     }
 }

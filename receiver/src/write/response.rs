@@ -1,11 +1,11 @@
 //! Responses to writes. Senders keep, drop or retry data by the status code.
 //!
 //! 204: all stored. 400: some samples can never be accepted, and the rest are stored (409 for vmagent with zstd). 415:
-//! unsupported encoding or message type. 503 with `Retry-After`: retry. 413, except for remote write: too large. Other
+//! unsupported encoding or content type. 503 with `Retry-After`: retry. 413, except for remote write: too large. Other
 //! codes are avoided, because some senders drop data on them and others retry for ever.
 
 use super::{outcome::Written, protocol::Protocol};
-use crate::decode::headers::{Version, is_vmagent_zstd};
+use crate::decode::headers::{Negotiated, Version, encoding, is_vmagent_zstd};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use model::{
     env::Rng,
@@ -74,6 +74,13 @@ impl WriteResponse {
         }
     }
 
+    /// Returns a 415 that lists the supported values of `header`.
+    pub(crate) fn unsupported(header: Negotiated, fault: Fault) -> Self {
+        let mut reply = Self::refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, fault);
+        reply.headers.extend([header.offer()]);
+        reply
+    }
+
     /// Returns a 503. `retry_after` is jittered by up to a factor of two, so that senders do not all retry at once.
     pub(crate) fn unavailable(fault: impl Into<Fault>, retry_after: Duration, rng: &dyn Rng) -> Self {
         let mut reply = Self::refused(StatusCode::SERVICE_UNAVAILABLE, fault);
@@ -92,10 +99,15 @@ impl WriteResponse {
         self
     }
 
-    /// Maps 400 to 409 for senders that would misinterpret a 400.
+    /// Maps 400 to 409 for senders that would misinterpret a 400. A 415 for the content type also lists the encodings
+    /// if the sender's is unsupported too.
     pub(crate) fn for_sender(mut self, sender: &HeaderMap) -> Self {
         if self.status == StatusCode::BAD_REQUEST && is_vmagent_zstd(sender) {
             self.status = StatusCode::CONFLICT;
+        }
+        if self.status == StatusCode::UNSUPPORTED_MEDIA_TYPE && encoding(sender).is_err() {
+            let (name, value) = Negotiated::Encoding.offer();
+            self.headers.insert(name, value);
         }
         self
     }

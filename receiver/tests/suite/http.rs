@@ -117,6 +117,19 @@ async fn get_on_a_write_path_returns_help_text() {
 }
 
 #[tokio::test]
+async fn write_with_another_method_is_405() {
+    let fixture = Fixture::default();
+    for method in ["GET", "PUT", "DELETE"] {
+        let mut request = post("/api/v1/write", Body::from(body()));
+        *request.method_mut() = method.parse().unwrap();
+        let response = send(&fixture, request).await;
+        assert_eq!(response.status(), 405, "{method}");
+        assert_eq!(response.headers()["allow"], "GET,HEAD,POST");
+    }
+    assert_eq!(fixture.sink.sample_count(), 0);
+}
+
+#[tokio::test]
 async fn body_may_arrive_in_several_frames() {
     let fixture = Fixture::default();
     let body = body();

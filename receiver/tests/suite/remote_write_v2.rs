@@ -437,6 +437,36 @@ fn corrupt_body_is_400_and_unknown_type_or_encoding_is_415() {
 }
 
 #[test]
+fn a_415_lists_the_supported_values_of_exactly_the_headers_that_caused_it() {
+    let good = floats(&[(UP, &[(NOW, 1.0)])]);
+    let (packed, old) = (snappy(&good), snappy(&v1_floats(&[(UP, &[(NOW, 1.0)])])));
+    let mode = |mode| format!("{V2};mode={mode}");
+    for (content_type, encoding, body, status, offers) in [
+        (&*mode("stateless-st"), "snappy", &packed, 204, [false, false]),
+        (&*mode("stateful"), "snappy", &packed, 415, [true, false]),
+        (V2, "snappy", &old, 415, [true, false]),
+        ("application/json", "br", &packed, 415, [true, true]),
+        (V2, "br", &packed, 415, [false, true]),
+        (V2, "gzip", &packed, 415, [false, true]),
+        (V2, "identity", &b"\x3f\x00compressed".to_vec(), 415, [false, true]),
+        (V2, "identity", &good, 204, [false, false]),
+        (V2, "identity", &[&b"\x30\x01"[..], &good].concat(), 204, [false, false]),
+    ] {
+        let response = Fixture::default().write(request(content_type, encoding, body.clone()));
+        let lists = |(name, value): (&str, &str)| {
+            let header = response.headers.get(name);
+            header.is_some_and(|list| list.to_str().unwrap().split(", ").any(|item| item == value))
+        };
+        let found = [("accept", &*mode("stateless")), ("accept-encoding", "snappy")].map(lists);
+        assert_eq!(
+            (response.status.as_u16(), found),
+            (status, offers),
+            "{content_type} {encoding}"
+        );
+    }
+}
+
+#[test]
 fn label_expansion_from_a_shared_long_symbol_is_limited() {
     let fixture = Fixture::default();
     let long = "v".repeat(64_000);
