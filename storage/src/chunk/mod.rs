@@ -1,7 +1,7 @@
 //! Chunks: up to a few hundred bit-packed samples of one series.
 //!
 //! The head appends to open chunks, blocks and the StoreAPI carry sealed ones, and readers decode them into columns.
-//! Encoded samples match Prometheus byte for byte, and every encoding of Prometheus 3.14 can be read.
+//! Encoded samples match Prometheus byte for byte, and each of its encodings can be read.
 
 mod bits;
 mod histogram_reader;
