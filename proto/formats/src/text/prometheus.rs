@@ -422,7 +422,7 @@ fn time_and_start(text: &[u8]) -> Result<(&[u8], Option<Timestamp>), String> {
         ([b's', b't', b'@', start @ ..], rest) => (Some(seconds(start)?), rest),
         _ => (None, rest),
     };
-    match skip_blanks(rest) {
+    match rest.trim_ascii() {
         [] => Ok((time, start)),
         rest => Err(format!("unexpected {} after the timestamp", quoted(rest))),
     }
