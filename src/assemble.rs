@@ -360,7 +360,7 @@ impl Build<'_> {
         let thanos = membership.as_ref().zip(write_handler.clone().map(store));
         let tracing = &self.settings.tracing;
         let mut router = tenancy::guard(trace_requests(router, tracing), tenancy, &web, &self.env)?;
-        if self.role == Role::Query {
+        if self.role == Role::Query || !self.settings.thanos.is_thanos {
             router = tenancy::with_thanos_reads(router, self.settings, false, &self.env);
         }
         let front = Front {

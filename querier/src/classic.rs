@@ -18,7 +18,10 @@ use model::{
         Series, SeriesSet, SetLayer,
     },
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// Estimated memory of a series apart from its label text and chunks.
 const SERIES_BYTES: usize = 200;
@@ -82,32 +85,37 @@ impl Layer for AsClassic {
             ..whole.clone()
         };
         let (range, converter) = (request.range, Arc::new(converter));
-        let (mut all, mut hold) = (BTreeMap::<Labels, Box<dyn Samples>>::new(), Hold::current());
+        let (mut successors, mut hold) = (Vec::new(), Hold::current());
         let mut set = self.inner.select(native).await?;
         while let Some(batch) = set.next().await {
             for series in batch? {
                 let converter = converter.clone();
                 let converted = self.offload(move || converter.convert(&series, range)).await?;
                 hold.grow(converted.iter().map(bytes).sum())?;
-                all.extend(converted.into_iter().map(|series| (series.labels, series.samples)));
+                successors.extend(converted);
             }
         }
         let mut warnings = set.warnings();
-        if all.is_empty() {
+        if successors.is_empty() {
             return Ok(Warned(warnings).around(self.inner.select(request).await?));
         }
         (self.on_use)(&matchers);
         set = self.inner.select(whole).await?;
+        let mut all = BTreeMap::<Labels, Box<dyn Samples>>::new();
         while let Some(batch) = set.next().await {
-            for Series { labels, mut samples } in batch? {
-                if let Some(converted) = all.remove(&labels) {
-                    samples = self
-                        .offload(move || convert::join(&*samples, &*converted, range))
-                        .await?;
-                }
-                hold.grow(SERIES_BYTES + labels.text_len() + samples.held_bytes())?;
-                all.insert(labels, samples);
+            for series in batch? {
+                hold.grow(bytes(&series))?;
+                all.insert(series.labels, series.samples);
             }
+        }
+        let bounds = all.keys().filter_map(|labels| labels.get(BUCKET_LABEL));
+        let bounds = BTreeSet::from_iter(bounds.map(str::to_owned));
+        for Series { labels, mut samples } in successors {
+            let labels = converter.respell(labels, &all, &bounds);
+            if let Some(stored) = all.remove(&labels) {
+                samples = self.offload(move || convert::join(&*stored, &*samples, range)).await?;
+            }
+            all.insert(labels, samples);
         }
         warnings.extend(set.warnings());
         let series = all.into_iter().map(|(labels, samples)| Series { labels, samples });

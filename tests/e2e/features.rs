@@ -143,6 +143,17 @@ fn search_api_requires_its_feature_flag() -> anyhow::Result<()> {
 }
 
 #[test]
+fn single_node_applies_the_default_time_range_only_with_its_feature() -> anyhow::Result<()> {
+    for features in [&[][..], &["metadata-default-time-range"]] {
+        let (_dir, server) = start(features)?;
+        let response = server.api().get("/api/v1/labels")?;
+        let is_applied = response.text().contains("applied a default");
+        ensure!(is_applied != features.is_empty(), "{}", response.text());
+    }
+    Ok(())
+}
+
+#[test]
 fn unknown_feature_name_fails_startup() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let mut server = Launch::narthex(dir.path())?

@@ -2,15 +2,15 @@
 
 use model::{
     histogram::Histogram,
-    label::METRIC_NAME,
-    matcher::Matcher,
+    label::{Labels, METRIC_NAME},
+    matcher::{MatchOp, Matcher},
     quota::Hold,
     sample::{STALE_NAN, SampleBuffer, is_stale},
     select::{Chunk, Samples, SelectError, SelectResult, Series},
     time::{TimeRange, Timestamp},
 };
 use promql::format::float_label;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use storage::chunk::{
     ChunkError, ChunkSamples,
     aggregate::{self, Aggregate, ENCODING_AGGREGATE},
@@ -68,6 +68,17 @@ impl Part {
 /// The bits of a bucket's upper bound.
 type Bound = Option<u64>;
 
+/// Returns a bound as Prometheus 3 stores it from a scrape (`25.0`), and as OTLP and Prometheus 2 do (`25`).
+fn spellings(bound: f64) -> [String; 2] {
+    let usual = float_label(bound);
+    let plain = if bound.is_finite() {
+        bound.to_string()
+    } else {
+        usual.clone()
+    };
+    [usual, plain]
+}
+
 pub(super) struct Converter {
     /// The name of the classic series.
     pub(super) name: String,
@@ -109,16 +120,40 @@ impl Converter {
         }
         let named = native.labels.with(METRIC_NAME, &self.name);
         let series = chunks.into_iter().filter_map(|(bound, chunks)| {
-            let bound = bound.map_or(String::new(), |bits| float_label(f64::from_bits(bits)));
-            self.bounds
-                .iter()
-                .all(|matcher| matcher.matches(&bound))
-                .then(|| Series {
-                    labels: named.with(BUCKET_LABEL, &bound),
-                    samples: samples_of(chunks),
-                })
+            let texts = bound.map(f64::from_bits).map(spellings).unwrap_or_default();
+            let accepts = |matcher: &Matcher| match matcher.op {
+                MatchOp::Equal | MatchOp::Regex => texts.iter().any(|text| matcher.matches(text)),
+                MatchOp::NotEqual | MatchOp::NotRegex => texts.iter().all(|text| matcher.matches(text)),
+            };
+            self.bounds.iter().all(accepts).then(|| Series {
+                labels: named.with(BUCKET_LABEL, &texts[0]),
+                samples: samples_of(chunks),
+            })
         });
         Ok(series.collect())
+    }
+
+    /// Spells the bound of a converted series as its stored predecessor does, or else as other stored series or the
+    /// selector do. `stored_bounds` has the bounds of all `stored` series.
+    pub(super) fn respell<T>(
+        &self,
+        labels: Labels,
+        stored: &BTreeMap<Labels, T>,
+        stored_bounds: &BTreeSet<String>,
+    ) -> Labels {
+        let Some(Ok(bound)) = labels.get(BUCKET_LABEL).map(str::parse) else {
+            return labels;
+        };
+        let rank = |text: &String| {
+            let is_selected = self.bounds.iter().all(|matcher| matcher.matches(text));
+            let continues = stored.contains_key(&labels.with(BUCKET_LABEL, text));
+            (continues, stored_bounds.contains(text), is_selected)
+        };
+        let [usual, plain] = spellings(bound);
+        match rank(&plain) > rank(&usual) {
+            true => labels.with(BUCKET_LABEL, &plain),
+            false => labels,
+        }
     }
 
     /// Converts raw samples. `live` has the time of the newest sample of each series that has not ended. A series

@@ -19,6 +19,8 @@ pub(crate) enum Flaw {
     NoSamples(String),
     /// A selector in a subquery is narrower than the windows that it has read.
     Subquery,
+    /// An instant selector has read the averages of windows, whose bits are not those of the samples.
+    Bits,
 }
 
 impl Flaw {
@@ -30,6 +32,7 @@ impl Flaw {
             Self::NoStarts => "no start timestamps",
             Self::NoSamples(function) => function,
             Self::Subquery => "narrow subquery",
+            Self::Bits => "averaged bits",
         }
     }
 
@@ -45,6 +48,7 @@ impl Flaw {
         let reason = match self {
             Self::NoSamples(function) if needs_spread(function) => &format!("{function} needs single samples"),
             Self::Subquery => "its averages would hide the peaks and changes that the subquery is to show",
+            Self::Bits => "bitwise operators need single samples",
             _ => return None,
         };
         Some(ErrorKind::OnlyDownsampled.because(format!(
@@ -72,6 +76,7 @@ impl Flaw {
                 "the result of a subquery may be wrong: part of its range was read from downsampled data, \
                  whose averages hide peaks"
             }
+            Self::Bits => "the result of a bitwise operator may be wrong: it has read averages from downsampled data",
         };
         WarningKind::Downsampled.because(text).context("PromQL warning")
     }

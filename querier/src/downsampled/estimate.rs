@@ -69,7 +69,20 @@ pub(crate) fn needs_spread(function: &str) -> bool {
 pub(crate) fn needs_raw(expr: &Expr) -> bool {
     let mut has_spread = false;
     expr.walk(&mut |node| has_spread |= matches!(node, Expr::Call(call) if needs_spread(call.function.as_str())));
-    has_spread || subquery_needs(expr, |inner| matches!(inner, Expr::Vector(_)) || reads_newest(inner))
+    has_spread
+        || reads_bits(expr)
+        || subquery_needs(expr, |inner| matches!(inner, Expr::Vector(_)) || reads_newest(inner))
+}
+
+/// Whether an operand of a bitwise operator in `expr` has an instant selector.
+pub(crate) fn reads_bits(expr: &Expr) -> bool {
+    let mut is_found = false;
+    expr.walk(&mut |node| {
+        if !is_found && matches!(node, Expr::Binary(binary) if binary.op.is_bitwise()) {
+            node.walk(&mut |inner| is_found |= matches!(inner, Expr::Vector(_)));
+        }
+    });
+    is_found
 }
 
 /// Whether a subquery of `expr` is to show the peaks of `irate` or `last_over_time`, which a window smooths.

@@ -6,6 +6,7 @@ use crate::common::{
 };
 use model::{
     histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span},
+    label::Labels,
     sample::{HistogramSample, STALE_NAN},
     select::{Layer, Select, SelectRequest, SelectResult, Series, SeriesSet, map_batches},
     tenant::Tenant,
@@ -104,6 +105,30 @@ async fn results_equal_those_of_classic_series_before_during_and_after_the_chang
             assert!(all[0]["values"][50].is_array(), "{query}");
             assert_eq!(graph(&found, query, [0, end, 1]).await, all, "{name}: {query}");
         }
+    }
+}
+
+#[tokio::test]
+async fn bounds_without_a_decimal_point_continue_across_the_change() {
+    let plain = |minutes| {
+        let mut memory = classic(Memory::new(), &[], minutes);
+        let respell = |(labels, samples): (Labels, _)| {
+            let bound = labels.get("le").unwrap_or_default().trim_end_matches(".0");
+            (labels.with("le", bound), samples)
+        };
+        memory.series = memory.series.into_iter().map(respell).collect();
+        memory
+    };
+    let (expected, found) = (api(plain(0..60), false), api(native(plain(0..30), &[], 30..60), true));
+    for (query, start) in [
+        ("rate(took_bucket[5m])", 0),
+        (r#"took_bucket{le!="2"}"#, 0),
+        (r#"took_bucket{le="2"}"#, 0),
+        (r#"took_bucket{le="2"}"#, 50),
+    ] {
+        let all = graph(&expected, query, [start, 59, 1]).await;
+        assert!(all[0]["values"][9].is_array(), "{query}");
+        assert_eq!(graph(&found, query, [start, 59, 1]).await, all, "{query}");
     }
 }
 

@@ -286,6 +286,22 @@ async fn estimate_from_few_windows_is_marked_for_rules() {
 }
 
 #[tokio::test]
+async fn bitwise_operators_do_not_read_averages() {
+    let stored = api(&pod(0, END, MINUTE, 1), HOUR, 70 * HOUR);
+    for (query, status) in [
+        ("gauge offset 2d bitand 2", 422),
+        ("1 BITOR sum(gauge offset 2d)", 422),
+        ("gauge bitand 2", 200),
+        ("gauge offset 2d * (3 bitand 1)", 200),
+        ("max_over_time(gauge[96h]) bitand 2", 200),
+        ("avg_over_time(gauge[96h]) and gauge bitxor 2", 200),
+    ] {
+        let reply = stored.get(&path(query)).await;
+        assert_eq!(reply.status, status, "{query}: {}", reply.text());
+    }
+}
+
+#[tokio::test]
 async fn functions_of_the_spread_are_refused_unless_the_caller_accepts_an_estimate() {
     let stored = api(&pod(0, END, MINUTE, 1), HOUR, 70 * HOUR);
     for query in UNSUPPORTED {
