@@ -187,7 +187,9 @@ async fn downsampled_history_continues_across_the_change() {
         "took_count",
     ] {
         let values = async |api| {
-            let points = graph(api, query, [600, 5400, 120]).await[0]["values"].take();
+            // An instant selector has no value within the first window of the native histogram.
+            let start = if query == "took_count" { 660 } else { 600 };
+            let points = graph(api, query, [start, start + 4800, 120]).await[0]["values"].take();
             let value = |point: &serde_json::Value| point[1].as_str().unwrap().parse::<f64>().unwrap();
             Vec::from_iter(points.as_array().unwrap().iter().map(value))
         };

@@ -22,6 +22,10 @@ const MINUTE: i64 = 60_000;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 
+/// How long pods have been coming and going. No pod then starts or ends near the start of a rule's window, where one
+/// replica would have a sample of it that the other lacks.
+const POD_MINUTES: i64 = 56_720;
+
 /// Rules in the shapes that Sloth, Pyrra and kube-prometheus generate.
 const RULES: [(&str, &str); 5] = [
     (
@@ -54,7 +58,8 @@ fn scrape(range: TimeRange, delay: i64, now: i64) -> BTreeMap<Labels, SampleBuff
             ("batch", "200", 101, 40),
         ];
         for (job, code, period, per_minute) in pods {
-            let (pod, age) = ((minute / period).to_string(), minute % period);
+            let count = POD_MINUTES + minute - now / MINUTE;
+            let (pod, age) = ((count / period).to_string(), count % period);
             if job == "api" || age < 20 {
                 let labels = [
                     ("__name__", "requests_total"),
@@ -145,7 +150,8 @@ fn check_recorded(node: &Node, truth: &Launch, tolerance: f64) -> Result<()> {
 #[test]
 #[ignore = "needs prometheus"]
 fn slo_rules_record_the_values_of_prometheus_on_a_node_and_on_a_ring() -> Result<()> {
-    let (now, home) = (now_ms(), tempfile::tempdir()?);
+    // Just after the end of the history, `increase` would extrapolate one replica further than the other.
+    let (now, home) = (now_ms() - 2 * MINUTE, tempfile::tempdir()?);
     let truth = Launch::prometheus(home.path(), "{}")?.with("--storage.tsdb.retention.time=90d");
     std::fs::create_dir_all(&truth.data)?;
     write_history(&truth.data, now, &["a"], [0; 3])?;
