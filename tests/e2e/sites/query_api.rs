@@ -178,7 +178,7 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
         (None, "latency", Bytes(11, &shard), "12 "),
         (None, "latency", Number(13, 9), "3 unknown engine"),
         (None, "latency", Number(4, -1), "3 "),
-        (None, "latency", Number(3, -1), "4 "),
+        (None, "latency", Number(3, -1), "3 invalid parameter"),
         (None, "latency[5m]", partial, "3 the Query API cannot"),
         (None, "sum(", partial, "3 "),
         (Some("team"), "secret", partial, "10 tenant limit blocked_queries"),
