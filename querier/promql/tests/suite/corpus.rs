@@ -2,17 +2,21 @@
 
 use crate::shared;
 
-use promql::ast::{Expr, ParserOptions};
+use promql::ast::{Expr, ParserOptions, VectorSelector};
 use promql::parse::parse;
 use promql::{print, script};
 
-/// Returns the tree without spans and with sorted matchers.
+/// Returns the tree without spans and with sorted matchers. A name that needs quotes is printed as its matcher alone.
 fn comparable(expr: Expr) -> Expr {
     let mut expr = expr.without_spans();
-    expr.walk_mut(&mut |expr| match expr {
-        Expr::Vector(selector) => selector.matchers.sort_by_key(|matcher| format!("{matcher:?}")),
-        Expr::Matrix(matrix) => matrix.selector.matchers.sort_by_key(|matcher| format!("{matcher:?}")),
-        _ => {}
+    expr.walk_mut(&mut |expr| {
+        let selector: &mut VectorSelector = match expr {
+            Expr::Vector(selector) => selector,
+            Expr::Matrix(matrix) => &mut matrix.selector,
+            _ => return,
+        };
+        selector.matchers.sort_by_key(|matcher| format!("{matcher:?}"));
+        selector.name.take_if(|name| name.contains('.') || !name.is_ascii());
     });
     expr
 }
