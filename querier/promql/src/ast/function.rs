@@ -197,7 +197,7 @@ mod tests {
                 .iter()
                 .filter(|function| function.signature().experimental)
                 .count(),
-            17
+            18
         );
         for &function in Function::ALL {
             assert_eq!(Function::from_name(function.as_str()), Some(function));

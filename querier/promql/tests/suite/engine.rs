@@ -641,7 +641,10 @@ fn edge_cases_under_default_options_match_prometheus() {
         result("histogram_quantile(0.5, old_total)").unwrap().warnings,
         [warning]
     );
-    let error = result(r#"rate({k="1"}[2m])[20m:1m] offset -15m"#).unwrap_err();
+    // Series that differ only in their names are merged, unless a step has both.
+    let merged = result(r#"rate({k="1"}[2m])[20m:1m] offset -15m"#).unwrap().value;
+    assert!(matches!(&merged, Value::Matrix(all) if all.len() == 1 && all[0].floats.len() == 2));
+    let error = result(r#"rate({k="1"}[15m])[20m:1m] offset -15m"#).unwrap_err();
     assert_eq!(
         error.to_string(),
         "vector cannot contain metrics with the same labelset"

@@ -93,9 +93,17 @@ async fn check(cluster: &Cluster, query: Query, reading: &ReadOptions) {
         };
         let result = cluster.evaluate(&engine, &query, reading, is_pushed).await.unwrap();
         let value = format!("{:.6?}", result.value);
-        (value, result.warnings, super::exact_samples(&query.text, &result.stats))
+        ((value, result.warnings), result.stats.total_queryable_samples)
     };
-    assert_eq!(run(true).await, run(false).await, "{}", query.text);
+    let ((found, samples), (expected, exact)) = (run(true).await, run(false).await);
+    assert_eq!(found, expected, "{}", query.text);
+    // The samples of a subquery are an estimate.
+    let error_max = if query.text.contains(':') { exact / 30 } else { 0 };
+    assert!(
+        samples.abs_diff(exact) <= error_max,
+        "{}: {samples} {exact}",
+        query.text
+    );
 }
 
 #[tokio::test]
