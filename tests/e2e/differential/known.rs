@@ -87,14 +87,6 @@ const KNOWN: &[Known] = &[
         },
     },
     Known {
-        reason: "3.17 selects info series at the time of @ or offset, but evaluates them at the time of the step",
-        peer: Some(NEW),
-        applies: |case| {
-            let is_shifted = case.part.contains(" @ ") || case.part.contains(" offset ");
-            case.is_call("info") && is_shifted && case.aspect() == Aspect::Value && case.same_values()
-        },
-    },
-    Known {
         reason: "3.17 returns nothing for predict_linear of a subquery with @",
         peer: Some(NEW),
         applies: |case| {

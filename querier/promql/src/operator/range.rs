@@ -352,15 +352,7 @@ impl<'a> Evaluator<'a> {
         if function == Function::QuantileOverTime {
             frame.span = call.args[0].span;
         }
-        if let (Function::Integral, [_, strategy]) = (function, &call.args[..]) {
-            let unknown = params[0]
-                .values()
-                .iter()
-                .filter(|value| ![0.0, 1.0, 2.0].contains(*value));
-            unknown
-                .take(1)
-                .for_each(|value| self.notes.add(Note::InvalidStrategy((*value).into()), strategy.span));
-        } else if function == Function::Integral {
+        if function == Function::Integral && params.is_empty() {
             params.push(Scalars::Constant(2.0));
         }
         let kernel = kernel(function, frame.extension)?;
@@ -370,6 +362,7 @@ impl<'a> Evaluator<'a> {
             source,
             frame,
             params,
+            last_argument: call.args[call.args.len() - 1].span,
         })
     }
 
@@ -397,6 +390,7 @@ pub(super) struct RangeCall<'a> {
     pub(super) source: Source<'a>,
     frame: Frame,
     params: Vec<Scalars>,
+    last_argument: Span,
 }
 
 impl RangeCall<'_> {
@@ -452,6 +446,7 @@ impl RangeCall<'_> {
             source: Source::Selected(selected),
             frame: self.frame,
             params: Vec::new(),
+            last_argument: self.last_argument,
         };
         let counts = Series {
             labels: series.labels.clone(),
@@ -578,6 +573,9 @@ impl RangeCall<'_> {
                     regression::check_smoothing(smoothing, trend)?;
                 }
                 if let Some(point) = (self.kernel)(&window, &mut notes) {
+                    if self.function == Function::Integral && ![0.0, 1.0, 2.0].contains(&window.params[0]) {
+                        (notes.all).add(Note::InvalidStrategy(window.params[0].into()), self.last_argument);
+                    }
                     cells.push(step, point);
                 }
                 Ok(())

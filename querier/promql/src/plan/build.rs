@@ -107,7 +107,7 @@ enum Stats {
     Full,
     /// Only count and sum.
     CountAndSum,
-    /// An ancestor needs the buckets, so no function further down the tree may reduce histograms to count and sum.
+    /// A subquery needs the buckets, so no function further down the tree may reduce histograms to count and sum.
     NeedBuckets,
 }
 
@@ -456,8 +456,8 @@ impl Builder {
         let needed = needed::labels(aggregate, self.options.delayed_name_removal);
         inner_context.one_metric = needed.as_ref().is_some_and(|needed| needed.one_metric);
         inner_context.hints.labels = needed.map(|needed| needed.names);
-        if aggregate.op == AggregateOp::CountValues {
-            inner_context.stats = Stats::NeedBuckets;
+        if aggregate.op == AggregateOp::CountValues && inner_context.stats == Stats::CountAndSum {
+            inner_context.stats = Stats::Full;
         }
         let param = aggregate
             .param
@@ -479,9 +479,7 @@ impl Builder {
     fn binary(&mut self, binary: &ast::Binary, context: &Context) -> Result<(Kind, bool), QueryError> {
         let mut context = context.clone();
         context.hints = context.inherited();
-        if binary.op.is_comparison() || matches!(binary.op, BinaryOp::TrimLower | BinaryOp::TrimUpper) {
-            context.stats = Stats::NeedBuckets;
-        } else if context.stats == Stats::CountAndSum {
+        if context.stats == Stats::CountAndSum {
             // Read whole histograms below a binary operator: an operand may count bucket changes, and annotations on
             // the result depend on both operands' bucket bounds.
             context.stats = Stats::Full;
@@ -543,10 +541,8 @@ fn stats_below(function: Function, above: Stats) -> Stats {
     match (function, above) {
         (_, Stats::NeedBuckets) => Stats::NeedBuckets,
         (Function::HistogramCount | Function::HistogramSum | Function::HistogramAvg, _) => Stats::CountAndSum,
-        (Function::HistogramQuantile | Function::HistogramQuantiles | Function::HistogramFraction, _) => {
-            Stats::NeedBuckets
-        }
-        (Function::HistogramStddev | Function::HistogramStdvar, _) => Stats::NeedBuckets,
+        (Function::HistogramQuantile | Function::HistogramQuantiles | Function::HistogramFraction, _) => Stats::Full,
+        (Function::HistogramStddev | Function::HistogramStdvar, _) => Stats::Full,
         (_, above) => above,
     }
 }
