@@ -23,6 +23,7 @@ const CAPNPROTO: &str = "--receive.replication-protocol=capnproto";
 fn swapped() -> Result<Node> {
     let mut node = Node::thanos("receive")?;
     (node.launch.binary, node.launch.name) = (narthex_binary()?, "narthex".to_owned());
+    node.launch.arguments.push("--http.data-api".to_owned());
     Ok(node)
 }
 

@@ -176,6 +176,8 @@ impl Mean {
 #[derive(Debug, Clone)]
 pub(crate) struct HistogramTotal {
     sum: HistogramSum,
+    /// The sum of the observations and its rounding error. Observations can be negative, so partial sums can cancel.
+    observed: (f64, f64),
     count: f64,
     /// Whether `sum` holds the mean so far, because the sum would have overflowed.
     incremental: bool,
@@ -190,6 +192,7 @@ impl HistogramTotal {
         let sum = HistogramSum::new(first.clone());
         Self {
             sum,
+            observed: (first.sum, 0.0),
             count: 1.0,
             incremental: false,
             hints,
@@ -199,8 +202,7 @@ impl HistogramTotal {
 
     /// Adds a histogram to a total that will be read with `sum`.
     pub(crate) fn add_to_sum(&mut self, other: &Histogram) -> Result<(), IncompatibleSchemas> {
-        self.hints.see(other.reset_hint);
-        self.count += 1.0;
+        self.see(other);
         let combined = self.sum.add(other)?;
         self.note(combined);
         Ok(())
@@ -209,8 +211,7 @@ impl HistogramTotal {
     /// Adds a histogram to a total that will be read with `mean`. Switches to an incremental mean if the sum would
     /// overflow.
     pub(crate) fn add_to_mean(&mut self, other: &Histogram) -> Result<(), IncompatibleSchemas> {
-        self.hints.see(other.reset_hint);
-        self.count += 1.0;
+        self.see(other);
         if !self.incremental && self.sum.has_room_for(other) {
             let combined = self.sum.add(other)?;
             self.note(combined);
@@ -235,14 +236,33 @@ impl HistogramTotal {
         Ok(())
     }
 
-    /// Returns the sum, count and flags for [`Self::from_parts`], or `None` once the mean has become incremental.
-    pub(crate) fn into_parts(self) -> Option<(Histogram, f64, [bool; 3])> {
+    fn see(&mut self, other: &Histogram) {
+        self.hints.see(other.reset_hint);
+        self.count += 1.0;
+        kahan_add(other.sum, &mut self.observed.0, &mut self.observed.1);
+    }
+
+    /// Returns the sum, count and flags of the totals that [`Self::from_parts`] and [`Self::join`] add up to this one, or
+    /// `None` once the mean has become incremental. A second total has what rounding took from a large sum.
+    pub(crate) fn into_parts(self) -> Option<impl Iterator<Item = (Histogram, f64, [bool; 3])>> {
+        const NEGLIGIBLE: f64 = 1e-9;
         let flags = [self.hints.reset, self.hints.not_reset, self.bounds_reconciled];
-        (!self.incremental).then(|| (self.sum.finish(), self.count, flags))
+        let total = (!self.incremental).then(|| self.sum.finish())?;
+        let lost = (self.observed.0 - total.sum) + self.observed.1;
+        let rest = (lost.is_finite() && lost.abs() > NEGLIGIBLE).then(|| Histogram {
+            sum: lost,
+            schema: total.schema,
+            zero_threshold: total.zero_threshold,
+            custom_values: total.custom_values.clone(),
+            reset_hint: total.reset_hint,
+            ..Histogram::default()
+        });
+        Some([(total, self.count, flags)].into_iter().chain(rest.map(|rest| (rest, 0.0, flags))))
     }
 
     pub(crate) fn from_parts(sum: Histogram, count: f64, [reset, not_reset, bounds_reconciled]: [bool; 3]) -> Self {
         Self {
+            observed: (sum.sum, 0.0),
             sum: HistogramSum::new(sum),
             count,
             incremental: false,
@@ -254,13 +274,15 @@ impl HistogramTotal {
     /// Adds the sum and count of `other` to this total. Returns `None` if their schemas are incompatible, the sum
     /// overflows, or either has switched to an incremental mean.
     pub(crate) fn join(&mut self, other: Self) -> Option<()> {
-        let (sum, count, [reset, not_reset, bounds_reconciled]) = other.into_parts()?;
-        let combined = self.sum.add(&sum).ok()?;
-        self.note(combined);
-        self.count += count;
-        self.hints.reset |= reset;
-        self.hints.not_reset |= not_reset;
-        self.bounds_reconciled |= bounds_reconciled;
+        for (sum, count, [reset, not_reset, bounds_reconciled]) in other.into_parts()? {
+            let combined = self.sum.add(&sum).ok()?;
+            self.note(combined);
+            kahan_add(sum.sum, &mut self.observed.0, &mut self.observed.1);
+            self.count += count;
+            self.hints.reset |= reset;
+            self.hints.not_reset |= not_reset;
+            self.bounds_reconciled |= bounds_reconciled;
+        }
         (!self.incremental && !self.sum.has_overflow()).then_some(())
     }
 

@@ -250,9 +250,12 @@ impl Accumulator {
             }
         }
         if let Self::Sum(totals, _) | Self::Mean(totals, _) = self {
-            out.number(totals.histograms.len() as u64);
+            let mut parts = Vec::with_capacity(totals.histograms.len());
             for (step, total) in totals.histograms {
-                let (sum, count, flags) = total.into_parts()?;
+                parts.extend(total.into_parts()?.map(|part| (step, part)));
+            }
+            out.number(parts.len() as u64);
+            for (step, (sum, count, flags)) in parts {
                 out.number(step as u64);
                 out.histogram(&sum);
                 out.float(count);
