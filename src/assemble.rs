@@ -14,6 +14,7 @@ mod views;
 mod setup;
 mod usage;
 mod store;
+mod ownership;
 mod compact;
 mod frontend;
 mod rules;
@@ -209,8 +210,9 @@ pub async fn assemble(
     build.serve_views(&local, &reading);
     build.start_usage(&local, &reading, membership.as_ref(), ready.clone());
     let mut service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
-    build.start_compactor(&local)?;
-    build.check_setup(&local, &reading)?;
+    build.follow_ownership(&local, membership.as_ref());
+    let is_compacting = build.start_compactor(&local)?;
+    build.check_setup(&local, &reading, is_compacting)?;
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
     let mut receiver = None;
     if let Some(membership) = &membership {

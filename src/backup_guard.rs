@@ -1,4 +1,4 @@
-//! Keeps servers and the compactor from changing a backup bucket.
+//! Looks at a bucket before a process first changes it: a backup bucket is refused, and an empty one is founded.
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::BoxStream};
@@ -7,6 +7,7 @@ use object_store::{
     ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult, RenameOptions, Result, path::Path,
 };
 use std::{fmt, ops::Range, sync::Arc};
+use storage::bucket::Ownership;
 use tokio::sync::OnceCell;
 
 /// The object whose presence identifies a backup bucket.
@@ -28,13 +29,23 @@ pub(crate) async fn is_backup_bucket(store: &dyn ObjectStore) -> Result<bool> {
 
 /// Wraps `store` so that writes and deletions fail if it holds backups. The first write finds that out.
 pub(crate) fn unless_backup(store: Arc<dyn ObjectStore>) -> Arc<dyn ObjectStore> {
+    founding(store, None)
+}
+
+/// Like [`unless_backup`], and makes `founder` the owner of an empty bucket before any block can be uploaded to it.
+pub(crate) fn founding(store: Arc<dyn ObjectStore>, founder: Option<u64>) -> Arc<dyn ObjectStore> {
     let is_backup = Arc::default();
-    Arc::new(Guarded { store, is_backup })
+    Arc::new(Guarded {
+        store,
+        founder,
+        is_backup,
+    })
 }
 
 #[derive(Debug, Clone)]
 struct Guarded {
     store: Arc<dyn ObjectStore>,
+    founder: Option<u64>,
     is_backup: Arc<OnceCell<bool>>,
 }
 
@@ -43,6 +54,14 @@ impl Guarded {
         let find = async || match is_backup_bucket(&*self.store).await {
             // Without the permission to list, S3 denies access to a missing object.
             Err(Error::PermissionDenied { .. }) => Ok(false),
+            Ok(false) => {
+                if let Some(id) = self.founder
+                    && let Err(error) = Ownership::found(&*self.store, [id].into()).await
+                {
+                    tracing::debug!(%error, "cannot found the bucket yet");
+                }
+                Ok(false)
+            }
             found => found,
         };
         match self.is_backup.get_or_try_init(find).await? {

@@ -5,16 +5,21 @@
 use anyhow::{Context, ensure};
 use model::env::Fs;
 use std::{io::ErrorKind, path::Path};
-use storage::block::BlockFormat;
+use storage::{block::BlockFormat, bucket::OWNER_FILE};
 
-/// The current format version. Raise it with any change to the WAL, the head checkpoint or the ring's state that the
-/// previous release would misread. Version 2 has start timestamps in the WAL, or columnar blocks in the
-/// embedded bucket.
-const VERSION: u32 = 2;
+/// The newest format version. Raise it with any change to the WAL, the head checkpoint or the ring's state that the
+/// previous release would misread. Version 3 has the dense columns of an embedded bucket with an owner.
+const VERSION: u32 = 3;
+
+/// The version with start timestamps in the WAL, or columnar blocks in the embedded bucket.
+pub(crate) const WITH_STARTS: u32 = 2;
 
 const FILE: &str = "format-version";
 
-/// The file whose presence makes columnar the default block format of the embedded bucket.
+/// The file with the ID under which the directory founds a bucket.
+const FOUNDER_FILE: &str = "founder-id";
+
+/// The file by which the packages of release 0.5 made columnar the default block format of the embedded bucket.
 const COLUMNAR_FILE: &str = "columnar-by-default";
 
 /// The version of `dir`, if it has one. Directories of 0.1.0 have none, and are in format 1.
@@ -46,10 +51,13 @@ pub(crate) fn check(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the current format version to `dir`. Call it just before the first record in the new format is written, so
-/// that a downgrade stays possible until then.
-pub(crate) fn raise(fs: &dyn Fs, dir: &Path) -> std::io::Result<()> {
-    storage::file::replace(fs, &dir.join(FILE), format!("{VERSION}\n").as_bytes())
+/// Raises the format version of `dir`. Call it just before the first record of that version is written, so that a
+/// downgrade stays possible until then.
+pub(crate) fn raise(fs: &dyn Fs, dir: &Path, version: u32) -> std::io::Result<()> {
+    match read(fs, dir).is_ok_and(|stored| stored >= Some(version)) {
+        true => Ok(()),
+        false => storage::file::replace(fs, &dir.join(FILE), format!("{version}\n").as_bytes()),
+    }
 }
 
 /// Records format version 1 in a data directory that has no version file. Call it with the directory locked.
@@ -60,33 +68,38 @@ pub(crate) fn record(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
     unless_full(storage::file::replace(fs, &dir.join(FILE), b"1\n"), &dir.join(FILE))
 }
 
-/// For each block of the embedded bucket, whether it is columnar.
-fn blocks<'a>(fs: &'a dyn Fs, dir: &Path) -> impl Iterator<Item = bool> + use<'a> {
+fn has_columnar_blocks(fs: &dyn Fs, bucket: &Path) -> bool {
+    let entries = fs.list(bucket).unwrap_or_default().into_iter();
+    let mut blocks = entries.filter(|entry| entry.name.parse::<ulid::Ulid>().is_ok());
+    blocks.any(|entry| fs.list(&bucket.join(entry.name).join("columns")).is_ok())
+}
+
+/// Raises the version if the embedded bucket has columnar blocks, or is about to get some. `format` is that of the new
+/// blocks, or `None` for the bucket's own.
+pub(crate) fn cover_blocks(fs: &dyn Fs, dir: &Path, format: Option<BlockFormat>) -> anyhow::Result<()> {
     let bucket = dir.join("bucket");
-    let entries = fs.list(&bucket).unwrap_or_default().into_iter();
-    let blocks = entries.filter(|entry| entry.name.parse::<ulid::Ulid>().is_ok());
-    blocks.map(move |entry| fs.list(&bucket.join(entry.name).join("columns")).is_ok())
-}
-
-/// Raises the version if the embedded bucket has columnar blocks, or is about to get blocks in such a `format`.
-pub(crate) fn cover_blocks(fs: &dyn Fs, dir: &Path, format: BlockFormat) -> anyhow::Result<()> {
-    if read(fs, dir)? >= Some(VERSION)
-        || (format == BlockFormat::Thanos && !blocks(fs, dir).any(|is_columnar| is_columnar))
-    {
+    let is_owned = [bucket.join(OWNER_FILE), dir.join(FOUNDER_FILE)]
+        .iter()
+        .any(|path| fs.size(path).is_ok());
+    let gets_columns = format.map_or(is_owned, |format| format == BlockFormat::Columnar);
+    if !gets_columns && !has_columnar_blocks(fs, &bucket) {
         return Ok(());
     }
-    unless_full(raise(fs, dir), &dir.join(FILE))
+    unless_full(
+        raise(fs, dir, if is_owned { VERSION } else { WITH_STARTS }),
+        &dir.join(FILE),
+    )
 }
 
-/// Makes columnar the default block format of `dir` if no node has used the directory. A restored bucket with only
-/// Thanos blocks keeps that format.
-pub(crate) fn begin_columnar(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
-    let is_used = fs.list(&dir.join("wal")).is_ok();
-    if is_used || blocks(fs, dir).max() == Some(false) {
-        return Ok(());
+/// Returns the ID under which `dir` founds an empty bucket. A directory that no node has used gets `new`. One that an
+/// earlier release has used has none, because its bucket may have readers of that release.
+pub(crate) fn founder_id(fs: &dyn Fs, dir: &Path, new: u64) -> anyhow::Result<Option<u64>> {
+    let path = dir.join(FOUNDER_FILE);
+    if fs.list(&dir.join("wal")).is_err() && fs.size(&path).is_err() {
+        unless_full(storage::file::replace(fs, &path, format!("{new}\n").as_bytes()), &path)?;
     }
-    let path = dir.join(COLUMNAR_FILE);
-    unless_full(storage::file::replace(fs, &path, b""), &path)
+    let stored = fs.read(&path).ok();
+    Ok(stored.and_then(|bytes| String::from_utf8_lossy(&bytes).trim().parse().ok()))
 }
 
 pub(crate) fn began_columnar(fs: &dyn Fs, dir: &Path) -> bool {
@@ -119,7 +132,8 @@ mod tests {
             check(&fs, dir).unwrap();
             record(&fs, dir).unwrap();
             assert_eq!(read(&fs, dir).unwrap(), Some(1));
-            raise(&fs, dir).unwrap();
+            raise(&fs, dir, VERSION).unwrap();
+            raise(&fs, dir, WITH_STARTS).unwrap();
             record(&fs, dir).unwrap();
             assert_eq!(read(&fs, dir).unwrap(), Some(VERSION));
         }

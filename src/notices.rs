@@ -15,7 +15,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::BTreeMap,
     hash::{DefaultHasher, Hash, Hasher as _},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use storage::{
@@ -23,6 +26,7 @@ use storage::{
     chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M},
     compact::{CompactorSettings, Periods},
 };
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -59,6 +63,8 @@ pub(crate) struct Posted {
     env: Env,
     store: Arc<dyn ObjectStore>,
     path: Path,
+    /// False while a withdrawal is needless. A process that never posts may lack the permission for one.
+    may_exist: Arc<AtomicBool>,
 }
 
 pub(crate) fn host_name(env: &Env) -> Option<String> {
@@ -73,24 +79,38 @@ pub(crate) fn process_name(env: &Env, place: impl Hash) -> String {
     format!("{:016x}", hasher.finish())
 }
 
+/// The condition of a notice that holds for as long as the process runs.
+pub(crate) fn always() -> watch::Receiver<bool> {
+    watch::channel(true).1
+}
+
 impl Posted {
-    /// Keeps `notice` in the bucket until `stop`. With `None`, it only withdraws the notice of an earlier process.
+    /// Keeps `notice` in the bucket while it `holds`, until `stop`. With `None`, it only withdraws the notice of an
+    /// earlier process.
     pub(crate) fn keep<T: Notice + Send + Sync>(
         env: &Env,
         store: &Arc<dyn ObjectStore>,
         name: &str,
         notice: impl Future<Output = Option<T>> + Send + 'static,
+        mut holds: watch::Receiver<bool>,
         stop: &CancellationToken,
     ) -> Self {
         let posted = Self {
             env: env.clone(),
             store: Arc::clone(store),
             path: format!("{}/{name}.json", T::DIR).into(),
+            may_exist: Arc::new(AtomicBool::new(*holds.borrow())),
         };
         let (own, stop) = (posted.clone(), stop.clone());
         let task = async move {
             if let Some(notice) = notice.await {
-                stop.run_until_cancelled(own.renew(&notice)).await;
+                let follow = async {
+                    while holds.wait_for(|holds| *holds).await.is_ok() {
+                        let ended = async { holds.wait_for(|holds| !holds).await.is_ok() };
+                        tokio::select! { biased; true = ended => own.withdraw().await, () = own.renew(&notice) => {} }
+                    }
+                };
+                stop.run_until_cancelled(follow).await;
             }
             own.withdraw().await;
         };
@@ -100,6 +120,7 @@ impl Posted {
 
     async fn renew<T: Notice>(&self, notice: &T) {
         let (mut has_failed, mut due) = (false, None);
+        self.may_exist.store(true, Ordering::Relaxed);
         loop {
             let now = self.env.clock.now();
             let is_early = due.is_some_and(|due| (due - T::RENEWAL_MS..due).contains(&now));
@@ -133,7 +154,9 @@ impl Posted {
 
     /// Removes the notice. If that fails, it expires.
     pub(crate) async fn withdraw(&self) {
-        within(&*self.env.clock, WITHDRAWAL_TIMEOUT, self.store.delete(&self.path)).await;
+        if self.may_exist.load(Ordering::Relaxed) {
+            within(&*self.env.clock, WITHDRAWAL_TIMEOUT, self.store.delete(&self.path)).await;
+        }
     }
 }
 
@@ -305,7 +328,7 @@ mod tests {
         let mut env = crate::env::real(tokio::runtime::Handle::current());
         env.clock = clock.clone();
         let (stop, bucket) = (CancellationToken::new(), store.clone() as Arc<dyn ObjectStore>);
-        let posted = Posted::keep(&env, &bucket, "a", std::future::ready(Some(Hourly)), &stop);
+        let posted = Posted::keep(&env, &bucket, "a", std::future::ready(Some(Hourly)), always(), &stop);
         let mut versions = std::collections::BTreeSet::new();
         tokio::time::sleep(Duration::from_secs(1)).await;
         for minute in 1..24 * 60 {
@@ -339,6 +362,7 @@ mod tests {
             &store,
             "running",
             std::future::ready(Some(Hourly)),
+            always(),
             &CancellationToken::new(),
         );
         let killed = r#"{"written": 3600000, "notice": null}"#;

@@ -25,6 +25,7 @@ pub mod ring;
 
 pub use compact::CompactSettings;
 pub(crate) use compact::is_compactor_flag;
+pub(crate) use derived::Compaction;
 pub(crate) use file::merge;
 pub use frontend::FrontendFlags;
 pub use listeners::ListenerSettings;
@@ -221,16 +222,16 @@ pub struct Settings {
     )]
     pub cluster_join: Vec<String>,
 
-    /// Copies of each series in a new ring; change it later with `narthex tools ring replication-factor`
+    /// Copies of each series in a new ring; default: 3 if --cluster.join names three or more members, otherwise 1.
+    /// Change it later with `narthex tools ring replication-factor`
     #[arg(
         long = "cluster.replication-factor",
         env = "NARTHEX_CLUSTER_REPLICATION_FACTOR",
         value_name = "COUNT",
-        default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=9),
         help_heading = "Cluster"
     )]
-    pub cluster_replication_factor: u32,
+    pub cluster_replication_factor: Option<u32>,
 
     /// Availability zone of this node; copies of a series are spread over zones, and queries prefer the local one
     #[arg(
@@ -570,7 +571,8 @@ pub struct Settings {
     pub exemplars_max: u64,
 
     /// Divide the blocks of a tenant with more series than this in the whole ring into partitions, which are cut and
-    /// compacted side by side; 0 divides none. Default: 100000, or 0 with --compat.thanos
+    /// compacted side by side; 0 divides none. Default: 100000, or 0 if Thanos uses the bucket, with --compat.thanos and with
+    /// --compact.block-format=thanos
     #[arg(
         long = "block.partition-series",
         env = "NARTHEX_BLOCK_PARTITION_SERIES",
@@ -747,7 +749,7 @@ impl Settings {
             ("cluster.join", self.cluster_join.join(",")),
             (
                 "cluster.replication-factor",
-                self.cluster_replication_factor.to_string(),
+                self.ring().replication_factor().to_string(),
             ),
             ("cluster.weight", self.cluster_weight.to_string()),
             ("cluster.zone", self.cluster_zone.clone()),

@@ -9,7 +9,6 @@ services:
     build: ../..
     read_only: true
     environment:
-      NARTHEX_DATA_INITIAL_BLOCK_FORMAT: columnar
       NARTHEX_RULE_FILE: /etc/narthex/rules.yml
       NARTHEX_ALERTMANAGERS_URL: http://alertmanager:9093
     volumes: ["narthex:/data", "./config/rules.yml:/etc/narthex/rules.yml:ro"]

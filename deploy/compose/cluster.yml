@@ -13,7 +13,6 @@ x-narthex: &narthex
 
 x-receive: &receive-environment
   NARTHEX_OBJSTORE_CONFIG_FILE: /etc/narthex/bucket.yml
-  NARTHEX_CLUSTER_REPLICATION_FACTOR: "3"
   # The first receiver bootstraps the ring if no other has one. After losing its disk, it joins like the others.
   NARTHEX_CLUSTER_JOIN: receive-1:10901,receive-2:10901,receive-3:10901
   # The receivers share the rule groups.

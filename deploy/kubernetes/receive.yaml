@@ -28,7 +28,6 @@ spec:
             - --grpc.address=:10901
             - --cluster.advertise=$(POD_NAME).narthex-receive:10901
             - --cluster.join=narthex-receive-0.narthex-receive:10901,narthex-receive-1.narthex-receive:10901,narthex-receive-2.narthex-receive:10901
-            - --cluster.replication-factor=3
             - --cluster.zone=$(ZONE)
             - --objstore.config-file=/etc/bucket/bucket.yml
           env:

@@ -125,6 +125,8 @@ pub struct IngesterParts {
     /// Returns the largest number of partition bits among a tenant's blocks in the bucket that end after the given
     /// time.
     pub partition_bits: Option<Box<PartitionBits>>,
+    /// Tells whether the bucket has readers that must not get partitions. It is asked before each division.
+    pub forbids_partitions: Option<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The reader of the bucket. With it, an old sample is rejected if the bucket has another value for its timestamp.
     pub gateway: Option<Gateway>,
 }
@@ -208,6 +210,7 @@ impl Ingester {
             are_uploads_paused: false.into(),
             upload_check: OnceLock::new(),
             partition_bits: parts.partition_bits,
+            forbids_partitions: parts.forbids_partitions,
             thanos: parts.thanos,
             deletions: DeletionLog::open(Arc::clone(&env.fs), dir.join("deletions")).map_err(io)?,
             tenant_labels: Mutex::new(parts.tenant_labels),

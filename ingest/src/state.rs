@@ -101,6 +101,7 @@ pub(crate) struct Core {
     pub(crate) are_uploads_paused: AtomicBool,
     pub(crate) upload_check: OnceLock<Box<UploadCheck>>,
     pub(crate) partition_bits: Option<Box<crate::settings::PartitionBits>>,
+    pub(crate) forbids_partitions: Option<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The Thanos component that this ingester replaces, if any.
     pub(crate) thanos: Option<crate::settings::ThanosRole>,
     pub(crate) deletions: deletions::DeletionLog,

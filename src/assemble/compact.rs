@@ -1,6 +1,6 @@
 //! Wiring of the compactor: inside a receiver, or as a process of its own.
 
-use super::{Build, local::Local, open_web};
+use super::{Build, local::Local, open_web, ownership::Tenure};
 use crate::{
     backup_guard::unless_backup,
     env::spawn,
@@ -13,20 +13,21 @@ use crate::{
         views::nodes::Nodes,
     },
     server::{Front, auth::Web, tenancy},
-    settings::{Settings, is_compactor_flag},
+    settings::{Compaction, Settings, is_compactor_flag},
 };
 use anyhow::ensure;
 use axum::{Router, routing::get};
 use config::{Role, reload::SettingsFiles};
-use model::env::Env;
+use model::env::{Env, within};
 use object_store::ObjectStore;
 use prometheus_client::registry::Registry;
 use receiver::api::refusals::Refusals;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use storage::{
     bucket::MeteredBucket,
-    compact::{Compactor, CompactorSettings, Report},
+    compact::{Compactor, CompactorSettings, Report, StandDown},
 };
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// The longest delay before an embedded compactor's first pass. The delay keeps the disk free for the WAL replay.
@@ -41,45 +42,67 @@ pub(super) fn embedded(role: Role, settings: &Settings, env: &Env) -> anyhow::Re
         return Ok(None);
     }
     let mut compactor = settings.compactor(env)?;
-    let has_own_bucket = !settings.has_bucket();
-    if !settings.runs_compactor(role) {
-        let given = settings.given.iter();
-        for flag in given.filter(|flag| is_compactor_flag(flag) && *flag != "compact.enable") {
-            tracing::warn!(
-                "--{flag} does not change the bucket: set --compact.enable, or give it to `narthex compact`"
-            );
-        }
+    let compaction = settings.compaction(role);
+    if compaction == Compaction::Never {
+        warn_of_unused(&settings.given);
         return Ok(None);
     }
     let served = settings.marked_blocks_served();
-    if compactor.delete_delay < served {
-        ensure!(
-            !settings.given.iter().any(|flag| flag == "delete-delay"),
+    let has_delay = settings.given.iter().any(|flag| flag == "delete-delay");
+    if compactor.delete_delay < served && has_delay {
+        let problem = format!(
             "--delete-delay must be at least {served:?} (--store.ignore-deletion-marks-delay plus --store.sync-interval), \
              or queries would read deleted blocks"
         );
-        compactor.delete_delay = served;
+        // The setting may be meant for a separate compactor.
+        ensure!(compaction == Compaction::IfOwner, problem);
+        tracing::warn!("{problem}; if this process compacts, it waits that long");
     }
-    if has_own_bucket && !settings.given.iter().any(|flag| flag == "delete-delay") {
+    compactor.delete_delay = compactor.delete_delay.max(served);
+    if !settings.has_bucket() && !has_delay {
         compactor.redundant_delay = Some(served.saturating_add(LONGEST_READ));
     }
-    compactor.stand_down = settings.compact.compact_enable.is_none();
+    compactor.is_default = compaction != Compaction::Explicit;
     Ok(Some(compactor))
 }
 
+/// Warns of the compactor's flags among those that were `given` to a process that does not compact.
+fn warn_of_unused(given: &[String]) {
+    // The block format also decides about partitions.
+    let is_unused = |flag: &&String| {
+        is_compactor_flag(flag) && !["compact.enable", "compact.block-format"].contains(&flag.as_str())
+    };
+    for flag in given.iter().filter(is_unused) {
+        tracing::warn!("--{flag} does not change the bucket: set --compact.enable, or give it to `narthex compact`");
+    }
+}
+
 impl Build<'_> {
-    /// Starts the embedded compactor if the process has one.
-    pub(super) fn start_compactor(&mut self, local: &Local) -> anyhow::Result<()> {
+    /// Starts the embedded compactor if the process has one. Returns whether the process compacts at present.
+    pub(super) fn start_compactor(&mut self, local: &Local) -> anyhow::Result<watch::Receiver<bool>> {
         let (Some(settings), Some(store)) = (embedded(self.role, self.settings, &self.env)?, &local.bucket) else {
-            return Ok(());
+            return Ok(watch::channel(false).1);
         };
-        self.notices
-            .push(announce_retention(&settings, store, &self.env, &self.stop));
-        let compactor = Compactor::new(self.env.clone(), Arc::clone(store), settings, &mut self.registry);
-        let interval = self.settings.compact.wait_interval;
-        let delay = interval.min(START_DELAY);
-        keep_compacting(compactor, delay, interval, &self.env, &self.stop);
-        Ok(())
+        let tenure = (local.tenure.clone()).filter(|_| self.settings.compaction(self.role) == Compaction::IfOwner);
+        let (is_active, is_compacting) = watch::channel(tenure.is_none());
+        self.notices.push(announce_retention(
+            &settings,
+            store,
+            is_compacting.clone(),
+            &self.env,
+            &self.stop,
+        ));
+        let runner = Runner {
+            compactor: Compactor::new(self.env.clone(), Arc::clone(store), settings, &mut self.registry),
+            tenure,
+            is_active,
+            given: self.settings.given.clone(),
+            interval: self.settings.compact.wait_interval,
+            env: self.env.clone(),
+        };
+        let delay = runner.interval.min(START_DELAY);
+        spawn(&self.env, "compactor", &self.stop, runner.run(delay));
+        Ok(is_compacting)
     }
 }
 
@@ -99,13 +122,20 @@ pub fn assemble_compactor(
     web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(unless_backup(store), env.clock.clone(), &mut registry);
     let compactor = settings.compactor(env)?;
-    announce_retention(&compactor, &store, env, stop);
+    announce_retention(&compactor, &store, notices::always(), env, stop);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
     let peers = Peers {
         bucket: Some(store.clone()),
         ..Peers::default()
     };
-    agreement::start(Role::Compact, settings, peers, &mut registry, env, stop)?;
+    agreement::start(
+        Role::Compact,
+        settings,
+        (peers, notices::always()),
+        &mut registry,
+        env,
+        stop,
+    )?;
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
     let shown = MetricsHandle::of(registry, settings);
     let router = blocks::routes(Some(store), settings.compactor(env)?, env)
@@ -124,7 +154,15 @@ pub fn assemble_compactor(
         router: tenancy::guard(router, &settings.tenancy, &web, env)?,
         writes: None,
     };
-    keep_compacting(compactor, Duration::ZERO, settings.compact.wait_interval, env, stop);
+    let runner = Runner {
+        compactor,
+        tenure: None,
+        is_active: watch::Sender::new(true),
+        given: Vec::new(),
+        interval: settings.compact.wait_interval,
+        env: env.clone(),
+    };
+    spawn(env, "compactor", stop, runner.run(Duration::ZERO));
     Ok((front, web))
 }
 
@@ -140,6 +178,7 @@ pub(super) fn process_routes(about: &'static str, shown: MetricsHandle) -> Route
 fn announce_retention(
     settings: &CompactorSettings,
     store: &Arc<dyn ObjectStore>,
+    is_compacting: watch::Receiver<bool>,
     env: &Env,
     stop: &CancellationToken,
 ) -> Posted {
@@ -149,21 +188,35 @@ fn announce_retention(
         store,
         &name,
         std::future::ready(RetentionNotice::of(settings)),
+        is_compacting,
         stop,
     )
 }
 
-fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration, env: &Env, stop: &CancellationToken) {
-    let clock = Arc::clone(&env.clock);
-    let passes = async move {
+/// Runs the passes of a compactor.
+struct Runner {
+    compactor: Compactor,
+    /// Decides before each pass whether a default compactor of a configured bucket may make it.
+    tenure: Option<Arc<Tenure>>,
+    /// False while the compactor stands down.
+    is_active: watch::Sender<bool>,
+    /// The names of the flags that were given.
+    given: Vec<String>,
+    interval: Duration,
+    env: Env,
+}
+
+impl Runner {
+    async fn run(mut self, delay: Duration) {
+        let (clock, interval, mut last) = (Arc::clone(&self.env.clock), self.interval, Report::default());
         clock.sleep(delay).await;
-        let mut last = Report::default();
         loop {
-            match compactor.run_once(&|line| tracing::info!("{line}")).await {
+            match self.pass(&last).await {
                 Ok(report) => {
-                    log_pass(&report, &last);
+                    self.is_active.send_replace(report.stood_down.is_none());
+                    self.log(&report, &last);
                     if report.stood_down.is_none()
-                        && let Err(error) = compactor.scrub().await
+                        && let Err(error) = self.compactor.scrub().await
                     {
                         tracing::warn!(%error, "cannot verify a stored block");
                     }
@@ -171,20 +224,45 @@ fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration
                 }
                 Err(error) => tracing::warn!(%error, "compaction pass failed; retrying in {interval:?}"),
             }
-            clock.sleep(interval).await;
+            match self
+                .tenure
+                .as_ref()
+                .filter(|_| last.stood_down == Some(StandDown::NotOwner))
+            {
+                Some(tenure) => drop(within(&*clock, interval, tenure.gained()).await),
+                None => clock.sleep(interval).await,
+            }
         }
-    };
-    spawn(env, "compactor", stop, passes);
-}
+    }
 
-fn log_pass(report: &Report, last: &Report) {
-    match (report.stood_down, last.stood_down) {
-        (Some(block), None) => tracing::warn!(
-            %block,
-            "another compactor works on this bucket, so this one stands down and applies no retention; \
-             set --compact.enable to run it anyway, or --compact.enable=false to silence this"
-        ),
-        (None, _) if report != last && *report != Report::default() => tracing::info!("compaction pass: {report}"),
-        _ => {}
+    async fn pass(&mut self, last: &Report) -> anyhow::Result<Report> {
+        if let Some(tenure) = &self.tenure {
+            if let Some(reason) = tenure.obstacle(self.env.clock.now()).await? {
+                return Ok(self.compactor.stand_down(reason));
+            }
+            // A pass can take hours, and only its scan shows whether another compactor is still at work.
+            self.is_active
+                .send_replace(!matches!(last.stood_down, Some(StandDown::RecentBlock(_))));
+        }
+        Ok(self.compactor.run_once(&|line| tracing::info!("{line}")).await?)
+    }
+
+    fn log(&self, report: &Report, last: &Report) {
+        let kind = |report: &Report| report.stood_down.as_ref().map(std::mem::discriminant);
+        match report.stood_down {
+            Some(_) if kind(report) == kind(last) => {}
+            Some(reason @ (StandDown::NotOwner | StandDown::ExplicitCompactor)) => {
+                tracing::info!("this process does not compact, because {reason}");
+                if reason == StandDown::NotOwner {
+                    warn_of_unused(&self.given);
+                }
+            }
+            Some(reason) => tracing::warn!(
+                "the compactor stands down and applies no retention, because {reason}; set --compact.enable to run it \
+                 anyway, or --compact.enable=false to silence this"
+            ),
+            None if report != last && *report != Report::default() => tracing::info!("compaction pass: {report}"),
+            None => {}
+        }
     }
 }

@@ -1,10 +1,10 @@
 //! Wiring of the process's own data: the bucket, the store gateway and the ingester.
 
-use super::{Build, labels, translate};
+use super::{Build, labels, ownership::Tenure, translate};
 use crate::{
-    backup_guard::unless_backup,
+    backup_guard::founding,
     data_format,
-    settings::{Settings, bucket},
+    settings::{Settings, bucket, compact::Format},
 };
 use anyhow::{Context, anyhow};
 use config::Role;
@@ -27,6 +27,8 @@ pub(super) struct Local {
     pub(super) gateway: Option<Arc<Gateway>>,
     pub(super) bucket: Option<Arc<dyn ObjectStore>>,
     pub(super) bucket_shown: String,
+    /// What a process that ingests knows about the owner of its bucket.
+    pub(super) tenure: Option<Arc<Tenure>>,
     /// The admin API, if enabled; set once the node's ring membership is open.
     pub(super) admin: OnceLock<Arc<dyn Administer>>,
     /// The external labels of the head.
@@ -57,6 +59,7 @@ impl Build<'_> {
             gateway: None,
             bucket: None,
             bucket_shown: String::new(),
+            tenure: None,
             admin: OnceLock::new(),
             external: labels::visible(settings)?,
         };
@@ -72,18 +75,21 @@ impl Build<'_> {
             None if self.role.ingests() => bucket::open(settings, env)?,
             None => bucket::open_to_read(settings, env)?,
         };
-        let store = MeteredBucket::wrap(unless_backup(bucket.store), env.clock.clone(), registry);
         let gateway_settings = translate::gateway(settings, env)?;
         // With an unwritable cache directory, every block would be quarantined and queries would return nothing.
         check_writable(env, &gateway_settings.cache_dir)?;
+        let keeps_thanos = is_embedded && settings.compact.data_initial_block_format == Some(Format::Thanos);
+        let founder = match settings.may_found_bucket(self.role) && !keeps_thanos {
+            true => data_format::founder_id(&*env.fs, &settings.data_dir, env.rng.next_u64())?,
+            false => None,
+        };
+        let unmetered = founding(bucket.store, founder);
+        let store = MeteredBucket::wrap(unmetered.clone(), env.clock.clone(), registry);
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
         let gateway = gateway.with_header_disk_bytes(settings.store_header_disk_bytes);
         let gateway = gateway.with_ha_labels(settings.named_replica_labels());
         if is_embedded {
             gateway.set_bucket_local();
-            if settings.compact.data_initial_block_format == Some(crate::settings::compact::Format::Columnar) {
-                data_format::begin_columnar(&*env.fs, &settings.data_dir)?;
-            }
         }
         let name = match is_embedded {
             true => format!("{} {}", bucket.shown, env.rng.next_u64()),
@@ -97,7 +103,8 @@ impl Build<'_> {
         local.bucket_shown = bucket.shown;
         if self.role.ingests() {
             let (is_ruler, default) = (settings.is_thanos_ruler(), self.default_tenant.clone());
-            let parts = ingester_parts(self.role, settings, &default, gateway, env)?;
+            let tenure = local.tenure.insert(Tenure::new(unmetered, founder));
+            let parts = ingester_parts(self.role, settings, &default, (gateway, tenure), env)?;
             if settings.is_thanos() && settings.exemplars_max == 0 {
                 tracing::warn!("exemplars are not stored, as in Thanos; remove --tsdb.max-exemplars=0 to keep them");
             }
@@ -122,7 +129,7 @@ impl Build<'_> {
             }
             data_format::record(&*env.fs, &settings.data_dir)?;
             if is_embedded {
-                data_format::cover_blocks(&*env.fs, &settings.data_dir, settings.block_format(env))?;
+                data_format::cover_blocks(&*env.fs, &settings.data_dir, settings.compactor(env)?.block_format)?;
             }
             registry.register_collector(Box::new(SeriesMetrics {
                 book: self.book.clone(),
@@ -140,7 +147,7 @@ fn ingester_parts(
     role: Role,
     settings: &Settings,
     default: &Tenant,
-    gateway: &Arc<Gateway>,
+    (gateway, tenure): (&Arc<Gateway>, &Arc<Tenure>),
     env: &Env,
 ) -> anyhow::Result<IngesterParts> {
     let mut parts = IngesterParts {
@@ -154,7 +161,7 @@ fn ingester_parts(
     let names_ring = settings.ring_file.is_some() || !settings.cluster_join.is_empty();
     parts.is_replica = match &parts.thanos {
         Some(thanos) => *thanos == ThanosRole::Receiver,
-        None => role == Role::Receive || names_ring || settings.cluster_replication_factor > 1,
+        None => role == Role::Receive || names_ring || settings.cluster_replication_factor > Some(1),
     };
     let retention = settings.compact.retention(env)?;
     let periods = retention.clone();
@@ -164,7 +171,18 @@ fn ingester_parts(
     parts.retention = Some(Box::new(move |tenant| retention.periods(tenant.as_str()).longest()));
     if translate::stores_starts(settings) {
         let (fs, dir) = (env.fs.clone(), settings.data_dir.clone());
-        parts.prepare_starts = Some(Box::new(move || data_format::raise(&*fs, &dir)));
+        parts.prepare_starts = Some(Box::new(move || {
+            data_format::raise(&*fs, &dir, data_format::WITH_STARTS)
+        }));
+    }
+    if settings.block_partition_series.is_none() && settings.block_format().is_none() {
+        let (bucket, tenure) = (Arc::downgrade(gateway), tenure.clone());
+        let is_written = move || {
+            bucket
+                .upgrade()
+                .is_some_and(|bucket| bucket.formats().is_written_by_thanos)
+        };
+        parts.forbids_partitions = Some(Box::new(move || tenure.is_read_by_thanos() || is_written()));
     }
     let bucket = Arc::downgrade(gateway);
     let bits = move |tenant: &Tenant, since| {

@@ -77,9 +77,14 @@ impl Build<'_> {
             })
         };
         match settings.store.store_manifest {
-            true => self
-                .notices
-                .push(Posted::keep(&self.env, store, &name, notice, &self.stop)),
+            true => self.notices.push(Posted::keep(
+                &self.env,
+                store,
+                &name,
+                notice,
+                notices::always(),
+                &self.stop,
+            )),
             false => tracing::info!(
                 "--store.manifest=false keeps this process from writing to the bucket, so {}",
                 Reader::UNPOSTED

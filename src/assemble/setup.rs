@@ -13,11 +13,17 @@ use object_store::ObjectStore;
 use prometheus_client::metrics::gauge::Gauge;
 use std::{sync::Arc, time::Duration};
 use storage::gateway::Gateway;
+use tokio::sync::watch;
 
 const PAUSE: Duration = Duration::from_secs(10);
 
 impl Build<'_> {
-    pub(super) fn check_setup(&mut self, local: &Local, reading: &ReadPath) -> anyhow::Result<()> {
+    pub(super) fn check_setup(
+        &mut self,
+        local: &Local,
+        reading: &ReadPath,
+        is_compacting: watch::Receiver<bool>,
+    ) -> anyhow::Result<()> {
         let peers = Peers {
             cluster: Some(reading.cluster.clone()),
             bucket: local.bucket.clone(),
@@ -26,7 +32,7 @@ impl Build<'_> {
         let notice = agreement::start(
             self.role,
             self.settings,
-            peers,
+            (peers, is_compacting),
             &mut self.registry,
             &self.env,
             &self.stop,

@@ -234,7 +234,7 @@ impl Build<'_> {
                 .context("record the loss")?;
             // With three copies, the ring repairs the loss.
             let has_peers = self.settings.ring_file.is_some() || !self.settings.cluster_join.is_empty();
-            loss = (!has_peers || self.settings.cluster_replication_factor < 3).then_some((id, range));
+            loss = (!has_peers || self.settings.ring().replication_factor() < 3).then_some((id, range));
         }
         blocks.extend(head.blocks.iter().map(|meta| work.join(meta.ulid.to_string())));
         let source = if self.imports_as_ruler() { "ruler" } else { "receive" };

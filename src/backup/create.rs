@@ -168,6 +168,7 @@ impl<'a> Backup<'a> {
                         tracing::warn!("the source bucket has no identity, so --keep goes only by content: {error:#}")
                     }
                 }
+                self.manifest.ownership = storage::bucket::Ownership::read(self.source).await?;
                 self.note_vanished().await?;
                 self.stored = list_blocks(self.target).await?;
                 for (id, entry) in &mut self.manifest.blocks {

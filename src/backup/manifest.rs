@@ -128,6 +128,9 @@ pub(crate) struct Manifest {
     /// The identity of the source bucket. Earlier releases recorded none.
     #[serde(default)]
     pub(crate) source: Option<Ulid>,
+    /// Whether Narthex founded the source, and whether Thanos uses it.
+    #[serde(default)]
+    pub(crate) ownership: storage::bucket::Ownership,
     /// The blocks of earlier backups that the source removed on purpose. The source's own records of that expire.
     #[serde(default)]
     pub(super) retired: BTreeSet<Ulid>,
@@ -165,6 +168,7 @@ impl Manifest {
             version: VERSION,
             id,
             source: None,
+            ownership: Default::default(),
             retired: BTreeSet::new(),
             retired_entries: BTreeMap::new(),
             superseded: BTreeMap::new(),

@@ -1,15 +1,19 @@
-//! Compares the settings that the processes of a cluster must share, and notices a bucket that nobody compacts.
+//! Compares the settings that the processes of a cluster must share, and notices a bucket that nobody compacts
+//! and a retention that nobody applies.
 //!
 //! Members and queriers each ask a few members. Compactors have no gRPC port, so they post a notice in the bucket.
 
 use crate::{
     env::spawn,
     metric_labels::label_value,
-    notices::{self, Notice, Posted},
-    settings::{Settings, compact::describe_retention},
+    notices::{self, Notice, Posted, RetentionNotice},
+    settings::{Compaction, Settings, compact::describe_retention},
 };
 use config::Role;
-use model::env::{Env, within};
+use model::{
+    env::{Env, within},
+    time::Timestamp,
+};
 use object_store::ObjectStore;
 use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
@@ -23,7 +27,8 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use storage::{block::BlockFormat, gateway::Gateway};
+use storage::{bucket::Ownership, gateway::Gateway};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// The pause before the first check. It doubles up to `INTERVAL`.
@@ -38,12 +43,17 @@ const COMPACTOR_GRACE: Duration = Duration::from_secs(110);
 /// a running compactor.
 const COMPACTED_WITHIN_MS: i64 = 2 * 86_400_000;
 
+const FORMAT_FLAG: &str = "compact.block-format";
+
 /// What a process tells the others.
 #[derive(Clone, Serialize, Deserialize)]
 struct Declared {
     /// How others refer to the process when they know it only from the bucket.
     name: String,
     is_store: bool,
+    /// Whether it compacts although nobody asked it to.
+    #[serde(default)]
+    is_default: bool,
     /// The settings that have an effect on it, by flag. A flag whose default has changed is followed by `@` and the
     /// release, so that it is not compared with earlier releases during an upgrade.
     values: BTreeMap<String, String>,
@@ -64,8 +74,9 @@ impl Topic for SharedSettings {
 }
 
 impl Declared {
-    fn new(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<Self> {
-        let (tenancy, compacts) = (&settings.tenancy, settings.runs_compactor(role));
+    /// A process that `compacts` applies its retention even if none was given.
+    fn new(role: Role, settings: &Settings, compacts: bool, env: &Env) -> anyhow::Result<Self> {
+        let tenancy = &settings.tenancy;
         let set = |items: &[String]| Vec::from_iter(BTreeSet::from_iter(items.iter().cloned())).join(",");
         let mut values = vec![("tenant.default", tenancy.default.clone())];
         if role.queries() && !settings.is_thanos() {
@@ -91,23 +102,19 @@ impl Declared {
             && let compactor = settings.compactor(env)?
             && compactor.selector.is_empty()
         {
-            let applies = |prefix: &str| compacts || settings.given.iter().any(|flag| flag.starts_with(prefix));
-            if applies("retention") {
+            if compacts || settings.given.iter().any(|flag| flag.starts_with("retention")) {
                 values.push(("retention", describe_retention(&compactor.retention)));
             }
-            if applies("compact.block-format") && settings.has_bucket() {
-                let name = if compactor.block_format == BlockFormat::Thanos {
-                    "thanos"
-                } else {
-                    "columnar"
-                };
-                values.push(("compact.block-format", name.to_owned()));
+            let is_stated = compacts || !settings.is_thanos();
+            if let Some(format) = compactor.block_format.filter(|_| is_stated && settings.has_bucket()) {
+                values.push((FORMAT_FLAG, format.name().to_owned()));
             }
         }
         let host = notices::host_name(env).unwrap_or_else(|| "an unnamed host".to_owned());
         Ok(Self {
             name: format!("the compactor on {host}"),
             is_store: role == Role::Store,
+            is_default: settings.compaction(role) != Compaction::Explicit,
             values: values
                 .into_iter()
                 .map(|(flag, value)| (flag.to_owned(), value))
@@ -140,6 +147,12 @@ impl Declared {
     }
 }
 
+/// Whether a compactor that an operator has asked for runs on the bucket.
+pub(crate) async fn has_explicit_compactor(bucket: &dyn ObjectStore, now: Timestamp) -> object_store::Result<bool> {
+    let compactors = notices::read::<Declared>(bucket, now).await?;
+    Ok(compactors.iter().any(|compactor| !compactor.is_default))
+}
+
 /// The labels of `narthex_settings_differing`.
 type Difference = [(&'static str, String); 4];
 
@@ -155,23 +168,44 @@ struct Checker {
     env: Env,
     own: Declared,
     peers: Peers,
-    expects_compactor: bool,
-    compactor_seen: Duration,
+    is_compacting: watch::Receiver<bool>,
+    /// The retention that this process was given, if it relies on a compactor for it.
+    retention: Option<RetentionNotice>,
     reported: Vec<Difference>,
     differing: Family<Difference, Gauge>,
-    uncompacted: Gauge,
+    uncompacted: Absence,
+    unapplied: Absence,
+}
+
+/// Reports something that has been missing for longer than `COMPACTOR_GRACE`.
+struct Absence {
+    gauge: Gauge,
+    last_seen: Duration,
+}
+
+impl Absence {
+    /// Returns whether the absence is reported from now on.
+    fn begins(&mut self, is_present: bool, now: Duration) -> bool {
+        if is_present {
+            self.last_seen = now;
+        }
+        let is_missing = now > self.last_seen + COMPACTOR_GRACE;
+        self.gauge.set(is_missing.into()) == 0 && is_missing
+    }
 }
 
 /// Checks until `stop`. Returns the notice of a process that compacts a shared bucket.
 pub(crate) fn start(
     role: Role,
     settings: &Settings,
-    mut peers: Peers,
+    (mut peers, is_compacting): (Peers, watch::Receiver<bool>),
     registry: &mut Registry,
     env: &Env,
     stop: &CancellationToken,
 ) -> anyhow::Result<Option<Posted>> {
-    let (own, compacts) = (Declared::new(role, settings, env)?, settings.runs_compactor(role));
+    let compaction = settings.compaction(role);
+    let compacts = matches!(compaction, Compaction::Explicit | Compaction::OfEmbedded);
+    let own = Declared::new(role, settings, compacts, env)?;
     if let Some(cluster) = &peers.cluster {
         let own = own.clone();
         cluster.serve(move |SharedSettings| ready(Ok(own.clone())));
@@ -184,22 +218,42 @@ pub(crate) fn start(
         .bucket
         .take_if(|_| !(settings.has_bucket() && (is_member || compacts)));
     let name = notices::process_name(env, &settings.data_dir);
-    let post = |bucket| Posted::keep(env, bucket, &name, ready(Some(own.clone())), stop);
-    let notice = peers.bucket.as_ref().filter(|_| compacts).map(post);
+    let posted = Declared::new(role, settings, true, env)?;
+    let post = |bucket| Posted::keep(env, bucket, &name, ready(Some(posted)), is_compacting.clone(), stop);
+    let notice = peers
+        .bucket
+        .as_ref()
+        .filter(|_| compaction != Compaction::Never)
+        .map(post);
+    let absence = || Absence {
+        gauge: Gauge::default(),
+        last_seen: env.clock.monotonic(),
+    };
     let mut checker = Checker {
         env: env.clone(),
         own,
         peers,
-        expects_compactor: !compacts && !settings.is_thanos(),
-        compactor_seen: env.clock.monotonic(),
+        // Thanos's receivers expect no compactor.
+        is_compacting: if settings.is_thanos() {
+            notices::always()
+        } else {
+            is_compacting
+        },
+        retention: match is_member {
+            true => RetentionNotice::of(&settings.compactor(env)?),
+            false => None,
+        },
         reported: Vec::new(),
         differing: Family::default(),
-        uncompacted: Gauge::default(),
+        uncompacted: absence(),
+        unapplied: absence(),
     };
     let help = "1 for each setting that must agree across the cluster, and that another process has another value for";
     registry.register("narthex_settings_differing", help, checker.differing.clone());
     let help = "1 if this receiver finds no sign of a compactor in its bucket";
-    registry.register("narthex_bucket_uncompacted", help, checker.uncompacted.clone());
+    registry.register("narthex_bucket_uncompacted", help, checker.uncompacted.gauge.clone());
+    let help = "1 if this receiver has a retention, and finds no sign of a compactor that applies one";
+    registry.register("narthex_retention_unapplied", help, checker.unapplied.gauge.clone());
     spawn(env, "agreement", stop, async move {
         let mut pause = FIRST_PAUSE;
         loop {
@@ -220,14 +274,7 @@ impl Checker {
             // A querier may also read other clusters.
             others.retain(|(address, other)| other.is_store || cluster.is_member(address));
         }
-        if let Some(bucket) = self.peers.bucket.clone()
-            && let Some(Ok(compactors)) = within(
-                &*clock,
-                BUCKET_TIMEOUT,
-                notices::read::<Declared>(&*bucket, clock.now()),
-            )
-            .await
-        {
+        if let Some(Ok(compactors)) = within(&*clock, BUCKET_TIMEOUT, self.compactors()).await {
             self.check_compactor(!compactors.is_empty());
             others.extend(compactors.into_iter().map(|other| (other.name.clone(), other)));
         }
@@ -243,23 +290,44 @@ impl Checker {
         self.reported = found;
     }
 
+    /// The compactors of a shared bucket. One that names no block format writes the bucket's own.
+    async fn compactors(&self) -> anyhow::Result<Vec<Declared>> {
+        let Some(bucket) = self.peers.bucket.as_deref() else {
+            return Ok(Vec::new());
+        };
+        let mut compactors = notices::read::<Declared>(bucket, self.env.clock.now()).await?;
+        let has_format = |process: &Declared| process.values.contains_key(FORMAT_FLAG);
+        if has_format(&self.own) && !compactors.iter().all(has_format) {
+            let format = Ownership::read(bucket).await?.default_format().name();
+            for compactor in compactors.iter_mut().filter(|compactor| !has_format(compactor)) {
+                compactor.values.insert(FORMAT_FLAG.to_owned(), format.to_owned());
+            }
+        }
+        Ok(compactors)
+    }
+
+    /// A compactor with a notice is compared by its settings, and any other is judged by its work.
     fn check_compactor(&mut self, has_notice: bool) {
         let (now, since) = (self.env.clock.monotonic(), self.env.clock.now() - COMPACTED_WITHIN_MS);
-        if has_notice
-            || !self.expects_compactor
-            || self
-                .peers
-                .gateway
-                .iter()
-                .any(|gateway| gateway.last_compaction() > Some(since))
-        {
-            self.compactor_seen = now;
-        }
-        let is_missing = now > self.compactor_seen + COMPACTOR_GRACE;
-        if self.uncompacted.set(is_missing.into()) == 0 && is_missing {
+        let (is_known, gateway) = (has_notice || *self.is_compacting.borrow(), self.peers.gateway.as_ref());
+        let has_merged = gateway.is_some_and(|gateway| gateway.last_compaction() > Some(since));
+        if (self.uncompacted).begins(is_known || has_merged || self.peers.bucket.is_none(), now) {
             tracing::warn!(
                 "no compactor works on the bucket, so queries will slow down and nothing expires; run `narthex compact \
                  --wait`, or set --compact.enable. A periodic job is noticed once it has merged blocks"
+            );
+        }
+        let is_applied = |retention: &RetentionNotice| {
+            let overdue =
+                |gateway: &Arc<Gateway>| gateway.pick_blocks(|meta| retention.expires(meta, since).then_some(()));
+            is_known || has_merged && gateway.map(overdue).is_none_or(|blocks| blocks.is_empty())
+        };
+        if self
+            .unapplied
+            .begins(self.retention.as_ref().is_none_or(is_applied), now)
+        {
+            tracing::warn!(
+                "nothing applies this process's retention; set --compact.enable, or give it to the compactor"
             );
         }
     }

@@ -3,7 +3,7 @@
 use super::traces::Export;
 use crate::{
     server::auth::Web,
-    settings::{Settings, compact::describe_retention},
+    settings::{Compaction, Settings, compact::describe_retention},
 };
 use anyhow::{Context, bail};
 use config::Role;
@@ -98,12 +98,21 @@ pub(crate) fn print(role: Role, settings: &Settings, address: SocketAddr, web: &
     if settings.listeners.http_data_api && super::ui::is_built() {
         more += &format!("  Web UI   {url}/\n");
     }
-    if settings.runs_compactor(role)
-        && let Ok(retention) = settings.compact.retention(env)
-    {
-        more += &format!("  Keep     {}   (--retention)\n", describe_retention(&retention));
-    } else if role.ingests() {
-        more += "  Keep     forever, unless the bucket's compactor has a --retention; none runs in this process\n";
+    match (settings.compaction(role), settings.compact.retention(env)) {
+        (Compaction::Never, _) | (_, Err(_)) if !role.ingests() => {}
+        (Compaction::Never, _) | (_, Err(_)) => {
+            more += "  Keep     forever, unless the bucket's compactor has a --retention; none runs in this process\n";
+        }
+        (compaction, Ok(retention)) => {
+            let condition = match compaction {
+                Compaction::IfOwner => ", if this installation founded the bucket and no other compactor runs",
+                _ => "",
+            };
+            more += &format!(
+                "  Keep     {}   (--retention){condition}\n",
+                describe_retention(&retention)
+            );
+        }
     }
     say(banner(role, settings, address, web, bucket, &url, &more));
 }

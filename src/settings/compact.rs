@@ -15,27 +15,27 @@ use storage::{
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Compaction and retention")]
 pub struct CompactSettings {
-    /// Run the compactor in this process; by default only on the embedded bucket
+    /// Run the compactor in this process; by default on the embedded bucket, and on one that this installation founded
     #[arg(long = "compact.enable", env = "NARTHEX_COMPACT_ENABLE", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub compact_enable: Option<bool>,
 
-    /// Format of the blocks whose 2-day range is over; with columnar, existing blocks are converted too
+    /// Format of the blocks whose 2-day range is over; with columnar, existing blocks are converted too.
+    /// Default: columnar in a bucket that Narthex founded and Thanos does not use, otherwise thanos
     #[arg(
         long = "compact.block-format",
         env = "NARTHEX_COMPACT_BLOCK_FORMAT",
         value_name = "FORMAT",
-        value_enum,
-        default_value = "thanos"
+        value_enum
     )]
-    pub(super) compact_block_format: Format,
+    pub(super) compact_block_format: Option<Format>,
 
-    /// --compact.block-format for the embedded bucket of a new data directory, which remembers it. Other buckets and
-    /// existing directories are not affected
+    /// With thanos, a new data directory does not make its embedded bucket columnar
     #[arg(
         long = "data.initial-block-format",
         env = "NARTHEX_DATA_INITIAL_BLOCK_FORMAT",
         value_name = "FORMAT",
-        value_enum
+        value_enum,
+        hide = true
     )]
     pub(crate) data_initial_block_format: Option<Format>,
 

@@ -26,6 +26,18 @@ const PROXY_PARTS_MAX: usize = 64;
 /// How long `narthex query-frontend` reuses results of a server that cannot report changes.
 const PROXY_FOREIGN_TTL: Duration = Duration::from_secs(300);
 
+/// When a process compacts its bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Compaction {
+    Never,
+    /// By default, if its installation founded the configured bucket.
+    IfOwner,
+    /// By default, because the bucket is in its data directory.
+    OfEmbedded,
+    /// Because an operator asked for it.
+    Explicit,
+}
+
 impl Settings {
     /// The settings of a compactor that works in this process's data directory.
     pub(crate) fn compactor(&self, env: &Env) -> anyhow::Result<CompactorSettings> {
@@ -44,12 +56,15 @@ impl Settings {
         settings.selector = super::bucket::selector(&self.store, env)?;
         settings.jobs_max = flags.compact_jobs.map_or_else(rayon::current_num_threads, usize::from);
         settings.downsample = !flags.downsampling_disable;
-        settings.block_format = self.block_format(env);
-        warn_of_thanos_readers(flags.compact_block_format.into());
+        let began_columnar = !self.has_bucket() && crate::data_format::began_columnar(&*env.fs, &self.data_dir);
+        settings.block_format = self.block_format().or(began_columnar.then_some(BlockFormat::Columnar));
+        if let Some(format) = flags.compact_block_format {
+            warn_of_thanos_readers(format.into());
+        }
         (settings.scrub_bytes, settings.scrub_interval) = (flags.compact_scrub_bytes, flags.compact_scrub_interval);
         if let Some(series) = flags.compact_shard_series {
             ensure!(
-                settings.block_format == BlockFormat::Columnar,
+                settings.block_format != Some(BlockFormat::Thanos),
                 "--compact.shard-series needs --compact.block-format=columnar"
             );
             settings.shard_series = series as usize;
@@ -72,17 +87,27 @@ impl Settings {
         Ok(settings)
     }
 
-    pub(crate) fn runs_compactor(&self, role: Role) -> bool {
-        role == Role::Compact || role.ingests() && self.compact.compact_enable.unwrap_or(!self.has_bucket())
+    /// When a process with this role compacts.
+    pub(crate) fn compaction(&self, role: Role) -> Compaction {
+        match self.compact.compact_enable {
+            _ if role == Role::Compact => Compaction::Explicit,
+            _ if !role.ingests() => Compaction::Never,
+            Some(true) => Compaction::Explicit,
+            None if !self.has_bucket() => Compaction::OfEmbedded,
+            None if self.may_found_bucket(role) => Compaction::IfOwner,
+            Some(false) | None => Compaction::Never,
+        }
     }
 
-    /// The format that the compactor writes: that of the flag, or else the one that the data directory began with.
-    pub(crate) fn block_format(&self, env: &Env) -> BlockFormat {
-        let is_open = !self.has_bucket() && !self.given.iter().any(|flag| flag == "compact.block-format");
-        match is_open && crate::data_format::began_columnar(&*env.fs, &self.data_dir) {
-            true => BlockFormat::Columnar,
-            false => self.compact.compact_block_format.into(),
-        }
+    /// Whether an empty bucket becomes that of a process with this role.
+    pub(crate) fn may_found_bucket(&self, role: Role) -> bool {
+        role.ingests() && !self.is_thanos() && (role != Role::Rule || !self.has_bucket())
+    }
+
+    /// The block format that the command line asks for; `None` for the bucket's own.
+    pub(crate) fn block_format(&self) -> Option<BlockFormat> {
+        let given = self.compact.compact_block_format.map(BlockFormat::from);
+        given.or(self.is_thanos().then_some(BlockFormat::Thanos))
     }
 
     /// How long readers with these settings may use a block after it was marked for deletion.

@@ -231,7 +231,7 @@ impl BlockTool {
 impl Location {
     /// Raises the format version of the data directory if its bucket is the one in use, and needs that for its blocks
     /// or for new ones in `format`.
-    pub(super) fn cover_blocks(&self, env: &Env, format: BlockFormat) -> anyhow::Result<()> {
+    pub(super) fn cover_blocks(&self, env: &Env, format: Option<BlockFormat>) -> anyhow::Result<()> {
         let cover = |dir| crate::data_format::cover_blocks(&*env.fs, dir, format);
         self.embedding_dir().map_or(Ok(()), cover)
     }

@@ -85,7 +85,7 @@ impl Pass {
             false => bucket::open_own(&settings.data_dir, env)?,
         };
         if !settings.has_bucket() && !self.dry_run {
-            crate::data_format::cover_blocks(&*env.fs, &settings.data_dir, settings.block_format(env))?;
+            crate::data_format::cover_blocks(&*env.fs, &settings.data_dir, settings.compactor(env)?.block_format)?;
         }
         // Reopen a directory bucket for writing, so that new blocks are linked into it instead of copied.
         match existing.shown.contains("://") {

@@ -14,6 +14,7 @@ use model::env::Env;
 use std::{collections::BTreeMap, process::ExitCode};
 use storage::{
     block::BlockFormat,
+    bucket::Ownership,
     compact::{BlockEditor, Conversion},
 };
 use ulid::Ulid;
@@ -66,12 +67,17 @@ impl std::fmt::Display for Sizes {
 impl Convert {
     pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let (format, dir) = (BlockFormat::from(self.to), TempDir::new(env));
-        let editor = BlockEditor::open(env.clone(), self.bucket.open(env)?, &dir.path).await?;
+        let store = self.bucket.open(env)?;
+        let editor = BlockEditor::open(env.clone(), store.clone(), &dir.path).await?;
         let all = editor.conversions(format)?;
         let blocks = self.choose(&all)?;
         if !self.dry_run {
             warn_of_thanos_readers(format);
-            self.bucket.cover_blocks(env, format)?;
+            self.bucket.cover_blocks(env, Some(format))?;
+            // Otherwise a compactor without the flag would convert the blocks back.
+            if format == BlockFormat::Thanos && Ownership::read(&*store).await?.owner.is_some() {
+                Ownership::add_thanos(&*store).await?;
+            }
         }
         let (mut total, mut sampled, mut converted) = (Sizes::default(), BTreeMap::<i64, Sizes>::new(), 0);
         for (number, block) in (1..).zip(&blocks) {

@@ -133,6 +133,9 @@ impl Restore {
         {
             identity::establish(&*target, source).await?;
         }
+        if is_empty && !self.dry_run {
+            manifest.ownership.pass_on(&*target).await?;
+        }
         let restore = restore::Restore {
             env,
             backup: &backup,
@@ -145,7 +148,7 @@ impl Restore {
         };
         let mut report = restore.run().await?;
         if !self.dry_run {
-            self.bucket.cover_blocks(env, BlockFormat::Thanos)?;
+            self.bucket.cover_blocks(env, Some(BlockFormat::Thanos))?;
             if (self.if_empty && report.failures.is_empty()) || (!self.if_empty && unfinished.is_some()) {
                 delete(&*target, &UNFINISHED.into()).await?;
             } else if self.if_empty {

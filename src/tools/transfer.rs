@@ -24,8 +24,8 @@ use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, time::Duratio
 use storage::{
     block::{BlockInfo, BlockMeta},
     bucket::{
-        DeletionRequest, DeletionState, expect_blocks, list_deletion_states, removed_blocks, settle_expected_blocks,
-        vanished_blocks,
+        DeletionRequest, DeletionState, Ownership, expect_blocks, list_deletion_states, removed_blocks,
+        settle_expected_blocks, vanished_blocks,
     },
     compact::BlockEditor,
 };
@@ -83,6 +83,9 @@ impl Replicate {
         }
         blocks.retain(|block| self.id.is_empty() || self.id.contains(&block.listing.ulid));
         let present = Inventory::read(&*target).await?;
+        if present.blocks.is_empty() {
+            Ownership::read(&*source).await?.pass_on(&*target).await?;
+        }
         let metas = blocks.iter().filter_map(|block| block.whole().ok());
         let selected = Vec::from_iter(metas.filter(|meta| self.selects(meta, &selector)));
         if selected.is_empty() {

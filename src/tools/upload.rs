@@ -70,7 +70,7 @@ impl UploadBlocks {
             };
             say(format_args!("{}: {line}", entry.name));
         }
-        self.bucket.cover_blocks(env, BlockFormat::Thanos)?;
+        self.bucket.cover_blocks(env, Some(BlockFormat::Thanos))?;
         Ok(exit_code(failed == 0))
     }
 

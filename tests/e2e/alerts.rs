@@ -57,7 +57,8 @@ scenarios! {
     setup::neglect: "NarthexCertificateExpiring NarthexTlsHandshakesFailing NarthexBackupOverdue
         NarthexReplicaLabelConflict NarthexRulesNotLoaded",
     setup::wrong_clock: "NarthexClockWrong",
-    setup::no_compactor: "",
+    setup::no_compactor: "NarthexRetentionNotApplied",
+    setup::single_copy: "NarthexRingKeepsOneCopy",
     bucket::bucket_outage: "NarthexBucketSyncFailing NarthexBucketFailing NarthexStoreApiFailing NarthexQueriesFailing
         ThanosStoreBucketHighOperationFailures ThanosStoreGrpcErrorRate ThanosQueryGrpcServerErrorRate
         ThanosQueryHttpRequestQueryErrorRateHigh ThanosQueryHttpRequestQueryRangeErrorRateHigh",

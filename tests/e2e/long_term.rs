@@ -7,6 +7,7 @@ mod resolutions;
 pub(crate) mod site;
 mod backup;
 mod recovery;
+mod ownership;
 mod export;
 mod whole_jobs;
 mod model;

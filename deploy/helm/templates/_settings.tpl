@@ -16,7 +16,6 @@
 {{/* The settings file, which all processes share so that they agree. */}}
 {{- define "narthex.settings" -}}
 {{- $all := dict "log.format" "json" }}
-{{- if not (include "narthex.bucketSecret" .) }}{{ $_ := set $all "data.initial-block-format" "columnar" }}{{ end }}
 {{- $labels := .Values.replicaLabels }}
 {{- if kindIs "invalid" $labels }}
 {{- /* An upgrade keeps the labels, because a pair that lost its label would count twice. */}}

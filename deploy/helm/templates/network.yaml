@@ -6,6 +6,10 @@ kind: Service
 {{ include "narthex.metadata" (list $ $suffix) }}
 spec:
   selector: {{ include "narthex.selector" (list $ $component) }}
+  {{- if and (empty $suffix) (eq $.Values.mode "ring") (semverCompare ">=1.31.0-0" $.Capabilities.KubeVersion.Version) }}
+  # Senders write to a receiver in their own zone, if one is ready.
+  trafficDistribution: PreferClose
+  {{- end }}
   ports:
     - {name: {{ $scheme }}, appProtocol: {{ $scheme }}, port: 10902, targetPort: http}
 {{- end }}

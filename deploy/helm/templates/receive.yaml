@@ -5,6 +5,9 @@
 - --cluster.advertise=$(POD_NAME){{ include "narthex.memberSuffix" . }}
 - --cluster.replication-factor={{ .Values.ring.replicationFactor }}
 - --cluster.zone=$(ZONE)
+{{- if not .Values.compact.enabled }}
+- --compact.enable=false
+{{- end }}
 {{- else }}
 - --grpc.address=127.0.0.1:10901
 - --compact.enable={{ .Values.compact.enabled }}

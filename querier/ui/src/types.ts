@@ -53,6 +53,8 @@ export interface NodeStatus {
   diskDaysLeft?: number | null;
   lastUploadAt?: number | null;
   problems?: NodeProblem[];
+  /** Improvements that are no problems. */
+  advice?: { text: string; fix: string }[];
 }
 
 export interface Ring {

@@ -17,6 +17,7 @@ mod groups;
 mod redundancy;
 mod gate;
 mod readiness;
+mod factor;
 mod lifecycle;
 pub mod http;
 
@@ -65,6 +66,7 @@ use redundancy::{custody, holes, repair};
 use sources::{current::Current, file};
 use standing::Standing;
 use std::{
+    collections::BTreeSet,
     io,
     net::SocketAddr,
     path::Path,
@@ -135,6 +137,8 @@ pub struct Membership {
     gate: Arc<Gate>,
     usage: Arc<Usage>,
     replica_labels: Vec<String>,
+    /// The value of `--cluster.replication-factor`.
+    given_factor: Option<u32>,
     env: Env,
 }
 
@@ -223,6 +227,7 @@ impl Membership {
             gate,
             usage: Arc::default(),
             replica_labels,
+            given_factor: settings.cluster_replication_factor,
             env: env.clone(),
         });
         if let Some(promise) = &membership.heartbeats.state.lock().saved.group_promise {
@@ -244,7 +249,7 @@ impl Membership {
             let standalone = ring_of_one(&self.address, settings);
             return self.apply_placement(Arc::new(standalone), Some(STANDALONE_ID)).await;
         };
-        if let Some(warning) = unused_factor(settings.cluster_replication_factor, &group.document()) {
+        if let Some(warning) = factor::unused(settings.cluster_replication_factor, &group.document()) {
             tracing::warn!("{warning}");
         }
         if let Some(document) = self.document()
@@ -338,6 +343,18 @@ impl Membership {
 
     fn founder(&self) -> Option<MemberId> {
         self.group.as_ref()?.document().founder
+    }
+
+    /// Returns the IDs by which a bucket can name this installation: those of the ring and of this data directory. A
+    /// standalone node has none.
+    pub fn installation_ids(&self) -> BTreeSet<u64> {
+        let disk = self.has_ring().then(|| self.gossip.id());
+        self.founder().map(MemberId::get).into_iter().chain(disk).collect()
+    }
+
+    /// Returns the IDs of the data directories of all members that this node knows.
+    pub fn disk_ids(&self) -> BTreeSet<u64> {
+        self.gossip.disks.read().records.keys().copied().collect()
     }
 
     /// Returns a warning if the ring may have lost acknowledged samples in `range`.
@@ -564,25 +581,13 @@ fn sample<T>(mut peers: Vec<T>, limit: usize, env: &Env) -> Vec<T> {
 /// Returns whether this process is standalone: it runs all roles or is a ruler, has no cluster settings and has no ring state on
 /// disk.
 pub fn is_standalone(role: Role, settings: &RingSettings, env: &Env) -> bool {
-    let has_cluster_flags = !settings.cluster_join.is_empty() || settings.cluster_replication_factor != 1;
+    let has_cluster_flags = !settings.cluster_join.is_empty() || settings.replication_factor() != 1;
     matches!(role, Role::All | Role::Rule)
         && !has_cluster_flags
         && !env
             .fs
             .list(&settings.data_dir.join(RING_DIR))
             .is_ok_and(|held| !held.is_empty())
-}
-
-/// Returns a warning if the configured replication factor differs from the ring's, since the flag applies only at
-/// bootstrap.
-fn unused_factor(configured: u32, ring: &Document) -> Option<String> {
-    let has = ring.replication_factor;
-    (ring.epoch > 0 && configured != 1 && configured != has).then(|| {
-        format!(
-            "--cluster.replication-factor {configured} applies only when bootstrapping a ring, and this ring has \
-             replication factor {has}: to change it run `narthex tools ring replication-factor {configured}`"
-        )
-    })
 }
 
 /// Returns the ring document of a standalone process.
@@ -661,22 +666,5 @@ mod tests {
         assert!(may_be_outdated(&earlier, Some(MemberId::FIRST)));
         assert!(!may_be_outdated(&earlier, None), "a removed member follows the ring");
         assert!(may_be_outdated(&Document::default(), None));
-    }
-
-    #[test]
-    fn ignored_replication_factor_flag_produces_a_warning() {
-        let ring = |epoch, replication_factor| Document {
-            epoch,
-            replication_factor,
-            ..Document::default()
-        };
-        assert_eq!(unused_factor(3, &ring(0, 0)), None, "it is not founded");
-        assert_eq!(unused_factor(3, &ring(7, 3)), None);
-        assert_eq!(unused_factor(1, &ring(7, 3)), None, "nobody asked");
-        let warning = unused_factor(2, &ring(7, 3)).unwrap();
-        assert!(
-            warning.ends_with("`narthex tools ring replication-factor 2`"),
-            "{warning}"
-        );
     }
 }

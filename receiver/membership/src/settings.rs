@@ -1,6 +1,6 @@
 //! The settings that concern the ring.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 /// The values of the flags that concern the ring.
 #[derive(Debug, Clone)]
@@ -15,8 +15,8 @@ pub struct RingSettings {
     pub cluster_join: Vec<String>,
     /// `--cluster.advertise`
     pub cluster_advertise: Option<String>,
-    /// The value of `--cluster.replication-factor`.
-    pub cluster_replication_factor: u32,
+    /// `--cluster.replication-factor`
+    pub cluster_replication_factor: Option<u32>,
     /// `--cluster.zone`
     pub cluster_zone: String,
     /// `--cluster.weight`
@@ -27,4 +27,12 @@ pub struct RingSettings {
     pub has_bucket: bool,
     /// The values of `--query.replica-label`.
     pub replica_labels: Vec<String>,
+}
+
+impl RingSettings {
+    /// The replication factor of a ring that this node founds, or that its ring file defines.
+    pub fn replication_factor(&self) -> u32 {
+        let has_three = self.ring_file.is_none() && BTreeSet::from_iter(&self.cluster_join).len() >= 3;
+        self.cluster_replication_factor.unwrap_or(if has_three { 3 } else { 1 })
+    }
 }

@@ -30,7 +30,12 @@ pub(in crate::assemble) fn ingest(settings: &Settings, book: &Arc<LimitBook>) ->
         out_of_order: window.with_tenants(move |tenant| windows.window_of(tenant)),
         series_limits: SeriesLimits::new(move |tenant| series.series_of(tenant), move || all.series_of_process())
             .with_ownership(book.clone())
-            .with_partition_series(settings.block_partition_series.or(settings.is_thanos().then_some(0)))
+            .with_partition_series(
+                settings.block_partition_series.or((settings.block_format()
+                    == Some(storage::block::BlockFormat::Thanos)
+                    || settings.is_thanos())
+                .then_some(0)),
+            )
             .with_selectors(move |tenant| selectors.selector_limits_of(tenant))
             .with_exemplars(move |tenant| exemplars.exemplars_of(tenant).or(Some(exemplars_max))),
         sync: match settings.wal_sync.as_str() {

@@ -430,9 +430,31 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: By("narthex_bucket_uncompacted == 1"),
         summary: "No compactor works on the bucket",
-        runbook: "Queries slow down and retention is not applied. Run `narthex compact --wait`, or give one receiver\n\
+        runbook: "Queries slow down and retention is not applied. The nodes' log says why they do not compact by default.\n\
+            If no other installation uses the bucket, run `narthex compact --wait`, or give the receivers\n\
             `--compact.enable`; see [Compaction](reference/compaction.md). Thanos's compactor counts too if the same\n\
             Prometheus scrapes it. Remove this alert if the compactor runs as a periodic job.",
+    },
+    Condition {
+        name: "NarthexRetentionNotApplied",
+        expr: "narthex_retention_unapplied == 1",
+        hold: "2h",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has a retention that no compactor applies",
+        runbook: "Old samples stay, and the bucket grows. Give the retention to the bucket's compactor. If there is none\n\
+            and no other installation uses the bucket, set `--compact.enable` and grant the permission to delete. See\n\
+            [where the compactor runs](reference/compaction.md#where-it-runs).",
+    },
+    Condition {
+        name: "NarthexRingKeepsOneCopy",
+        expr: "max by (job) (narthex_ring_single_copy_by_default) == 1",
+        hold: "1h",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "The ring has three or more members, but keeps only one copy of each series",
+        runbook: "A lost disk loses its recent samples. Run `narthex tools ring replication-factor 3`, if the members have\n\
+            the memory for three times their series. To keep one copy and end this alert, run it with `1`.",
     },
     Condition {
         name: "NarthexCompactionBlocked",

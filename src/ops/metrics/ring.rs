@@ -37,6 +37,11 @@ impl Collector for Ring {
                 "Copies of each series: the replication factor, or the number of nodes if that is smaller.",
                 factor.min(nodes).max(1),
             ),
+            (
+                "narthex_ring_single_copy_by_default",
+                "1 if the ring has three or more members and a replication factor of 1 that nobody chose.",
+                membership.has_single_copy_by_default().into(),
+            ),
         ] {
             ConstGauge::new(value as i64).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }

@@ -6,7 +6,7 @@ use crate::ops::{
     metrics::MetricsHandle,
 };
 use axum::{Router, extract::State, response::Response, routing::get};
-use model::env::Env;
+use model::{env::Env, time::Timestamp};
 use querier::cluster::{Cluster, Outcome, Topic, VIEW_TIMEOUT};
 use receiver::api::refusals::Refusals;
 use serde::{Deserialize, Serialize};
@@ -75,13 +75,14 @@ impl Nodes {
         stop: &CancellationToken,
     ) -> Self {
         let monitor = Monitor::start(metrics.clone(), &self.env, stop);
-        let sampled = monitor.clone();
+        let (sampled, clock) = (monitor.clone(), self.env.clock.clone());
         self.cluster.serve(move |Trends| {
             let monitor = sampled.clone();
             async move { Ok(monitor.status().await?.minutes.clone()) }
         });
         self.cluster.serve(move |Health| {
             let last_upload = gateway.as_ref().and_then(|gateway| gateway.last_upload());
+            let now = clock.now();
             let (monitor, culprits, gateway) = (monitor.clone(), culprits.clone(), gateway.clone());
             async move {
                 let status = monitor.status().await?;
@@ -97,6 +98,12 @@ impl Nodes {
                     // JSON has no infinity, so this is null for a disk that is not filling.
                     ("diskDaysLeft", json!(status.disk.map(|(_, days)| days))),
                     ("lastUploadAt", json!(last_upload)),
+                    (
+                        "advice",
+                        json!(Vec::from_iter(
+                            gateway.as_deref().and_then(|gateway| conversion_advice(gateway, now))
+                        )),
+                    ),
                     ("problems", json!(Vec::from_iter(problems))),
                     (SHARED, json!(status.shared)),
                 ];
@@ -127,6 +134,26 @@ impl Nodes {
     pub(crate) fn grpc_routes(&self) -> Router {
         self.cluster.clone().partial_routes()
     }
+}
+
+/// Says what the columnar format would save, in a bucket that has history but does not use that format.
+fn conversion_advice(gateway: &Gateway, now: Timestamp) -> Option<Value> {
+    const DUE_AFTER_MS: i64 = 3 * 86_400_000;
+    let formats = gateway.formats();
+    if formats.has_columnar || gateway.holds().1.min > now - DUE_AFTER_MS {
+        return None;
+    }
+    // The share is a little below the least that the published benchmarks save.
+    let [stored, saved] = [1.0, 0.8].map(|share| share * formats.thanos_bytes as f64 / f64::from(1 << 20));
+    let size = |mebibytes: f64| match mebibytes < 1024.0 {
+        true => format!("{mebibytes:.1} MiB"),
+        false => format!("{:.1} GiB", mebibytes / 1024.0),
+    };
+    Some(json!({
+        "text": format!("Converting history to the columnar format would save about {} of {}.", size(saved), size(stored)),
+        "fix": "`narthex tools bucket convert --to columnar --dry-run` measures the saving, and \
+                `--compact.block-format=columnar` on the compactor converts. Thanos cannot read that format.",
+    }))
 }
 
 async fn last_hour(State(Nodes { cluster, env }): State<Nodes>) -> Response {

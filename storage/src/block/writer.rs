@@ -157,9 +157,10 @@ impl BlockWriter {
         folder: &Path,
         meta: BlockMeta,
         shard_series: usize,
+        packing: chunk::column::Packing,
     ) -> Result<Self, BlockWriteError> {
         let (ulid, mut writer) = (meta.ulid, Self::empty(Arc::clone(&fs), folder, meta)?);
-        let columns = columnar::Writer::create(fs, &writer.temporary, writer.meta.range(), shard_series);
+        let columns = columnar::Writer::create(fs, &writer.temporary, writer.meta.range(), shard_series, packing);
         writer.columns = Some(Box::new(columns.map_err(|error| BlockWriteError::Io { ulid, error })?));
         writer.meta.set_format(BlockFormat::Columnar);
         Ok(writer)

@@ -12,6 +12,8 @@
 //! narthex-deletions/01J….json  optional: deletion requests
 //! narthex-undo/                optional: undo blocks staged for a backup
 //! narthex-index/               optional: a cached listing, and the record of missing blocks
+//! narthex-owner.json           optional: the installation that founded the bucket
+//! narthex-read-by-thanos       optional: by default, write only what Thanos reads
 //! narthex-manifest.json        optional: the same in one object, from earlier releases
 //! ```
 //!
@@ -42,6 +44,7 @@ mod removed;
 mod presence;
 mod vanished;
 mod audit;
+mod ownership;
 
 pub use audit::{settle_expected_blocks, vanished_blocks};
 pub use deletion::{
@@ -73,6 +76,7 @@ pub use mark::{
 pub use metered::MeteredBucket;
 pub use multipart::{LargeUpload, PartBytesMin};
 pub(crate) use object::delete_object;
+pub use ownership::{OWNER_FILE, Ownership, may_delete_blocks};
 pub use presence::missing_blocks;
 pub(crate) use removed::{forget_removal, prune_removals, record_removal, record_retirement, retired_sources};
 pub use removed::{forget_retirement, removed_among, removed_blocks};

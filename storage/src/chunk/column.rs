@@ -7,8 +7,9 @@ mod integers;
 mod floats;
 mod packer;
 pub(super) mod aggregates;
+pub(super) mod histograms;
 
-pub(crate) use packer::{Packer, SLICE_MS};
+pub(crate) use packer::{Packer, Packing, SLICE_MS};
 
 use super::{CHUNK_SAMPLES, ChunkError, ENCODING_XOR, XOR_APPEND_ROOM, XorAppender, aggregate};
 use crate::cursor::Cursor;
@@ -22,11 +23,25 @@ use model::{
 pub(crate) const ENCODING_COLUMN: u8 = 0xfe;
 /// The five float aggregates of one aggregate chunk.
 pub(crate) const ENCODING_AGGREGATE_COLUMN: u8 = 0xfd;
+/// The same, with three aggregates stored as differences from an estimate.
+pub(crate) const ENCODING_DENSE_AGGREGATE_COLUMN: u8 = 0xfc;
+/// The native histograms of consecutive chunks.
+pub(crate) const ENCODING_HISTOGRAM_COLUMN: u8 = 0xfb;
+/// An aggregate chunk whose parts can be columns of histograms.
+pub(crate) const ENCODING_HISTOGRAM_AGGREGATES: u8 = 0xfa;
 
 const MALFORMED: ChunkError = ChunkError::Malformed("invalid column");
 
 pub(crate) fn is_column(chunk: &Chunk) -> bool {
-    matches!(chunk.encoding, ENCODING_COLUMN | ENCODING_AGGREGATE_COLUMN)
+    matches!(chunk.encoding, ENCODING_HISTOGRAM_AGGREGATES..=ENCODING_COLUMN)
+}
+
+/// Whether `chunk` is a column of float aggregates.
+pub(crate) fn is_aggregate_column(chunk: &Chunk) -> bool {
+    matches!(
+        chunk.encoding,
+        ENCODING_AGGREGATE_COLUMN | ENCODING_DENSE_AGGREGATE_COLUMN
+    )
 }
 
 /// The parts of a column.
@@ -55,7 +70,7 @@ impl<'a> Column<'a> {
     }
 
     fn of(chunk: &'a Chunk) -> Option<Self> {
-        is_column(chunk).then(|| Self::parse(&chunk.data))?
+        (is_column(chunk) && chunk.encoding != ENCODING_HISTOGRAM_AGGREGATES).then(|| Self::parse(&chunk.data))?
     }
 
     fn read_floats(&mut self, out: &mut SampleBuffer) -> Option<()> {
@@ -89,20 +104,7 @@ impl<'a> Column<'a> {
         }
         (start == self.count).then_some(())
     }
-
-    /// Reads the counter's timestamps, which enclose those of the windows, and the values of each aggregate.
-    fn read_aggregates(mut self) -> Option<Aggregates> {
-        let (mut times, mut columns) = Aggregates::default();
-        let with_ends = u16::try_from(self.count + 2).ok()?.into();
-        integers::decode(&mut self.times, with_ends, &mut times)?;
-        for (values, count) in columns.iter_mut().zip([self.count; 4].into_iter().chain([with_ends])) {
-            floats::decode(&mut self.values, count, values)?;
-        }
-        Some((times, columns))
-    }
 }
-
-type Aggregates = (Vec<Timestamp>, [Vec<f64>; 5]);
 
 fn is_ascending(times: &[Timestamp]) -> bool {
     // No early exit, so that the loop is vectorised.
@@ -152,13 +154,18 @@ fn append_within(
     read.ok_or(MALFORMED)
 }
 
-/// Appends the chunks that a column was made from to `out`, except float chunks outside `range`. Any other chunk is
+/// Appends the chunks that a column was made from to `out`, except raw chunks outside `range`. Any other chunk is
 /// appended as it is.
 pub(crate) fn expand(chunk: &Chunk, range: TimeRange, out: &mut Vec<Chunk>) -> Result<(), ChunkError> {
     match chunk.encoding {
         ENCODING_COLUMN => Column::of(chunk)
             .and_then(|column| column.expand_floats(range, out))
             .ok_or(MALFORMED),
+        ENCODING_HISTOGRAM_COLUMN => {
+            let chunks = histograms::expand(&chunk.data).ok_or(MALFORMED)?.into_iter();
+            out.extend(chunks.filter(|chunk| range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))));
+            Ok(())
+        }
         _ => expand_aggregates(chunk.clone()).map(|chunk| out.push(chunk)),
     }
 }
@@ -174,8 +181,9 @@ pub(crate) fn expand_all(chunks: &[Chunk], range: TimeRange) -> Result<Vec<Chunk
 pub(crate) fn expand_verified(chunks: Vec<Chunk>) -> Result<Vec<Chunk>, ChunkError> {
     let mut out = Vec::with_capacity(chunks.len());
     for chunk in chunks {
+        // Other columns were compared with their expansion when they were made.
         if chunk.encoding != ENCODING_COLUMN {
-            out.push(chunk);
+            expand(&chunk, TimeRange::ALL, &mut out)?;
             continue;
         }
         let (first, mut before, mut after) = (out.len(), SampleBuffer::default(), SampleBuffer::default());
@@ -191,10 +199,13 @@ pub(crate) fn expand_verified(chunks: Vec<Chunk>) -> Result<Vec<Chunk>, ChunkErr
 
 /// Turns a column of aggregates into an aggregate chunk. Returns any other chunk as it is.
 pub(crate) fn expand_aggregates(chunk: Chunk) -> Result<Chunk, ChunkError> {
-    if chunk.encoding != ENCODING_AGGREGATE_COLUMN {
+    if chunk.encoding == ENCODING_HISTOGRAM_AGGREGATES {
+        return histograms::expand_aggregates(&chunk).ok_or(MALFORMED);
+    }
+    if !is_aggregate_column(&chunk) {
         return Ok(chunk);
     }
-    let (times, columns) = Column::of(&chunk).and_then(Column::read_aggregates).ok_or(MALFORMED)?;
+    let (times, columns) = aggregates::read_all(&chunk).ok_or(MALFORMED)?;
     let parts = columns.map(|values| encode_xor(&times[usize::from(values.len() < times.len())..], &values));
     let range = TimeRange::new(chunk.min_time, chunk.max_time);
     Ok(aggregate::encode(

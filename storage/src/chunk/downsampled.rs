@@ -3,14 +3,14 @@
 use super::{
     ChunkError, ENCODING_XOR,
     aggregate::{Aggregate, ENCODING_AGGREGATE, MISSING, decode_counter, find},
-    column::{ENCODING_AGGREGATE_COLUMN, aggregates},
+    column::{ENCODING_HISTOGRAM_AGGREGATES, aggregates, is_aggregate_column},
     sample_count,
 };
 use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
 
 /// Whether `chunk` holds downsampled windows, as an aggregate chunk or as a column.
 pub(crate) fn is_downsampled(chunk: &Chunk) -> bool {
-    matches!(chunk.encoding, ENCODING_AGGREGATE | ENCODING_AGGREGATE_COLUMN)
+    matches!(chunk.encoding, ENCODING_AGGREGATE | ENCODING_HISTOGRAM_AGGREGATES) || is_aggregate_column(chunk)
 }
 
 /// Appends the windows in `range` of any aggregate but a float counter to `out`. Returns false if it is absent.
@@ -20,8 +20,8 @@ pub(crate) fn read(
     range: TimeRange,
     out: &mut SampleBuffer,
 ) -> Result<bool, ChunkError> {
-    if chunk.encoding == ENCODING_AGGREGATE_COLUMN {
-        return aggregates::decode(&chunk.data, aggregate, range, out).map(|()| true);
+    if is_aggregate_column(chunk) {
+        return aggregates::decode(chunk, aggregate, range, out).map(|()| true);
     }
     find(&chunk.data, aggregate)?.map_or(Ok(false), |(encoding, data)| {
         super::decode(encoding, data, range, out).map(|()| true)
@@ -30,8 +30,8 @@ pub(crate) fn read(
 
 /// Returns the samples of the counter aggregate, and for floats the last raw value. See [`decode_counter`].
 pub(crate) fn read_counter(chunk: &Chunk) -> Result<(SampleBuffer, Option<f64>), ChunkError> {
-    if chunk.encoding == ENCODING_AGGREGATE_COLUMN {
-        return aggregates::decode_counter(&chunk.data);
+    if is_aggregate_column(chunk) {
+        return aggregates::decode_counter(chunk);
     }
     let mut samples = SampleBuffer::default();
     let last_raw = match find(&chunk.data, Aggregate::Counter)?.ok_or(MISSING)? {

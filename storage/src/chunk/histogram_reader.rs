@@ -30,7 +30,7 @@ pub(super) enum ResetHeader {
 
 impl ResetHeader {
     /// Decodes the top two bits of `byte`.
-    fn of(byte: u8) -> Self {
+    pub(super) fn of(byte: u8) -> Self {
         match byte >> 6 {
             0b00 => Self::Unknown,
             0b01 => Self::NotReset,
@@ -41,7 +41,7 @@ impl ResetHeader {
 
     /// Returns the reset hint of sample `index`. The header is not trusted for the first sample: since it was written,
     /// the previous chunk may have been dropped or out-of-order samples inserted.
-    fn hint(self, index: u16) -> ResetHint {
+    pub(super) fn hint(self, index: u16) -> ResetHint {
         match self {
             Self::Gauge => ResetHint::Gauge,
             _ if index > 0 => ResetHint::NotReset,
@@ -308,7 +308,7 @@ impl State for FloatState {
 }
 
 /// Returns a histogram with the given layout and no counts.
-fn empty_histogram(layout: &Layout) -> Histogram {
+pub(super) fn empty_histogram(layout: &Layout) -> Histogram {
     Histogram {
         schema: layout.schema,
         zero_threshold: layout.zero_threshold,

@@ -13,7 +13,7 @@ use super::{
 use bytes::Bytes;
 use model::{
     histogram::{Histogram, ResetHint, Span},
-    sample::{SampleBuffer, is_stale},
+    sample::{HistogramSample, SampleBuffer, is_stale},
     select::Chunk,
     time::{TimeRange, Timestamp},
 };
@@ -139,11 +139,16 @@ impl HistogramChunk {
         if samples.histograms.is_empty() {
             return Err(ChunkError::Malformed("cannot resume an empty chunk"));
         }
+        Ok(Self::of(integer, reset, layout, &samples.histograms))
+    }
+
+    /// Encodes samples whose buckets match `layout`.
+    pub(super) fn of(integer: bool, reset: ResetHeader, layout: Layout, samples: &[HistogramSample]) -> Self {
         let mut chunk = Self::empty(integer, reset, layout);
-        for sample in &samples.histograms {
+        for sample in samples {
             chunk.write(sample.at, &sample.histogram);
         }
-        Ok(chunk)
+        chunk
     }
 
     fn empty(integer: bool, reset: ResetHeader, layout: Layout) -> Self {

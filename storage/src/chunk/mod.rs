@@ -91,7 +91,8 @@ pub fn has_trailer(data: &[u8]) -> bool {
 
 #[inline(never)]
 fn decode_with_trailer(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
-    let Some((samples, runs)) = trailer::split(data).filter(|_| encoding != column::ENCODING_COLUMN) else {
+    let Some((samples, runs)) = trailer::split(data).filter(|_| encoding < column::ENCODING_HISTOGRAM_AGGREGATES)
+    else {
         return decode_samples(encoding, data, range, out);
     };
     let mut all = SampleBuffer::default();
@@ -108,13 +109,17 @@ fn decode_samples(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleB
             histogram_reader::decode(encoding, data, range, out)
         }
         column::ENCODING_COLUMN => column::decode(data, range, out),
+        column::ENCODING_HISTOGRAM_COLUMN => column::histograms::decode(data, range, out),
         other => Err(ChunkError::Encoding(other)),
     }
 }
 
 /// The number of samples in a chunk's header. For an aggregate chunk, the number of windows.
 pub fn sample_count(encoding: u8, data: &[u8]) -> Result<u16, ChunkError> {
-    if encoding == aggregate::ENCODING_AGGREGATE {
+    if matches!(
+        encoding,
+        aggregate::ENCODING_AGGREGATE | column::ENCODING_HISTOGRAM_AGGREGATES
+    ) {
         let count = aggregate::find(data, aggregate::Aggregate::Count)?;
         return count.map_or(Ok(0), |(encoding, data)| sample_count(encoding, data));
     }
@@ -135,7 +140,11 @@ pub fn checksum(encoding: u8, data: &[u8]) -> u32 {
 pub fn is_histogram(encoding: u8) -> bool {
     matches!(
         encoding,
-        ENCODING_HISTOGRAM | ENCODING_FLOAT_HISTOGRAM | ENCODING_HISTOGRAM_START | ENCODING_FLOAT_HISTOGRAM_START
+        ENCODING_HISTOGRAM
+            | ENCODING_FLOAT_HISTOGRAM
+            | ENCODING_HISTOGRAM_START
+            | ENCODING_FLOAT_HISTOGRAM_START
+            | column::ENCODING_HISTOGRAM_COLUMN
     )
 }
 

@@ -3,7 +3,7 @@
 use super::{
     ChunkError, ENCODING_XOR, HistogramChunk, XOR_APPEND_ROOM, XorAppender, XorReader,
     aggregate::{self, Aggregate, RESOLUTION_1H, RESOLUTION_5M},
-    column::{aggregates, expand_aggregates, is_column},
+    column::{aggregates, expand_aggregates, is_aggregate_column},
     decode, downsampled,
 };
 use model::{
@@ -68,7 +68,7 @@ pub fn first_raw_time(chunk: &Chunk) -> Option<Timestamp> {
 /// values are decoded.
 pub(crate) fn times(chunk: &Chunk, aggregate: Aggregate) -> impl Iterator<Item = Timestamp> {
     let (mut column, mut reader) = (Vec::new(), None);
-    if is_column(chunk) {
+    if is_aggregate_column(chunk) {
         column = aggregates::times(&chunk.data, aggregate).unwrap_or_default();
     } else if let Ok(Some((ENCODING_XOR, data))) = aggregate::find(&chunk.data, aggregate) {
         reader = XorReader::new(data).ok();

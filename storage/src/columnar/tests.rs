@@ -36,7 +36,14 @@ fn write(series: &Series, shard_series: usize) -> (MemoryFs, Vec<Shard>) {
         MemoryFs::new(),
         TimeRange::new(-SLICE_MS, series[2].1.last().unwrap().max_time),
     );
-    let mut writer = Writer::create(Arc::new(fs.clone()), Path::new("/b"), range, shard_series).unwrap();
+    let mut writer = Writer::create(
+        Arc::new(fs.clone()),
+        Path::new("/b"),
+        range,
+        shard_series,
+        crate::chunk::column::Packing::Dense,
+    )
+    .unwrap();
     series
         .iter()
         .for_each(|(labels, chunks)| writer.add(labels, chunks).unwrap());

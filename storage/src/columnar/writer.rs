@@ -10,7 +10,7 @@ use super::{
     table::{SliceEntry, TableBuilder},
 };
 use crate::{
-    chunk::column::{Packer, SLICE_MS, split},
+    chunk::column::{Packer, Packing, SLICE_MS, split},
     sink::{Durability, Sink},
 };
 use hashbrown::HashMap;
@@ -27,8 +27,8 @@ use zstd::bulk::Compressor;
 const SPOOL_FILE: &str = "spool";
 const ZSTD_LEVEL: i32 = 3;
 
-/// Limit on the time slices of a block. In a longer block, a slice has several days.
-const SLICES_MAX: i64 = 64;
+/// Limit on the time slices of a block. A series takes two requests per slice, and a read decompresses the whole slice.
+const SLICES_MAX: i64 = 3;
 
 /// A shard ends with the series that takes its pages to this size.
 const SHARD_BYTES: u64 = 2 << 30;
@@ -111,7 +111,13 @@ fn add_to_digest(digest: &mut Xxh3, labels: &Labels, chunks: &[Chunk]) {
 
 impl Writer {
     /// Starts a block for `range` in `dir`, with at most `shard_series` series in a shard.
-    pub(crate) fn create(fs: Arc<dyn Fs>, dir: &Path, range: TimeRange, shard_series: usize) -> io::Result<Self> {
+    pub(crate) fn create(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+        range: TimeRange,
+        shard_series: usize,
+        packing: Packing,
+    ) -> io::Result<Self> {
         fs.create_dir(&dir.join(SERIES_DIR))?;
         fs.create_dir(&dir.join(COLUMNS_DIR))?;
         Ok(Self {
@@ -119,7 +125,7 @@ impl Writer {
             dir: dir.to_owned(),
             days: range.min.div_euclid(SLICE_MS)..range.max.div_euclid(SLICE_MS) + 1,
             shard_series,
-            packer: Packer::default(),
+            packer: Packer::new(packing),
             last: None,
             open: None,
             shards: Vec::new(),

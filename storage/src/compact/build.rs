@@ -14,7 +14,7 @@ use super::{
 use crate::{
     block::{BlockFormat, BlockMeta, BlockWriter},
     bucket::remove_intervals,
-    chunk::column::{expand_all, expand_verified},
+    chunk::column::{Packing, expand_all, expand_verified},
     downsample::{Backfill, downsample, record_gaps},
     index::ChunkRef,
     merge::SeriesMerge,
@@ -69,6 +69,7 @@ pub(super) struct Build {
     pub(super) is_conversion: bool,
     /// Maximum number of series in a shard of a columnar block.
     pub(super) shard_series: usize,
+    pub(super) packing: Packing,
     pub(super) share: Share,
     pub(super) deduplication: Option<Deduplication>,
     pub(super) relabel: Option<Relabel>,
@@ -283,7 +284,9 @@ impl Attempt<'_> {
         let meta = self.describe(&inputs)?;
         let mut writer = match meta.format() {
             BlockFormat::Thanos => BlockWriter::create(Arc::clone(&self.fs), &self.dir, meta, symbols)?,
-            BlockFormat::Columnar => BlockWriter::columnar(Arc::clone(&self.fs), &self.dir, meta, self.shard_series)?,
+            BlockFormat::Columnar => {
+                BlockWriter::columnar(Arc::clone(&self.fs), &self.dir, meta, self.shard_series, self.packing)?
+            }
         };
         if let Share::Join(portions) = &self.share {
             portions

@@ -3,7 +3,7 @@
 use super::{
     deletions::{Held, awaits_purge, read_requests},
     plan::Candidate,
-    provenance::Provenance,
+    provenance::{Provenance, is_of_thanos},
     reason::{Cause, Reason},
     retention::{Periods, SeriesRule, has_expired, millis},
     revision::add_revision,
@@ -12,14 +12,14 @@ use super::{
 };
 use crate::{
     block::{
-        BlockInfo, BlockMeta, INDEX_FILE, KnownMeta,
+        BlockFormat, BlockInfo, BlockMeta, INDEX_FILE, KnownMeta,
         extras::{EXEMPLARS_FILE, listed_size},
         is_samples_file,
         replacement::{Ancestry, Rule},
     },
     bucket::{
-        BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, NoCompactMark, ObjectStore, Vanished,
-        check_files,
+        BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, NoCompactMark, ObjectStore, Ownership,
+        Vanished, check_files,
         index::Index,
         lineage::{Need, abridge_alone, revise},
         list_block, list_blocks, read_mark, read_meta,
@@ -229,6 +229,9 @@ pub(super) struct Catalog {
     /// The end of the newest block that does not fit into the retention by size.
     pub(super) size_cutoff: OnceLock<Option<Timestamp>>,
     pub(super) sources: Sources,
+    pub(super) ownership: Ownership,
+    /// Whether Thanos has written any of the blocks.
+    pub(super) has_thanos_blocks: bool,
 }
 
 /// Returns the abridged blocks of the bucket's index that match `listed`, so that a first scan need not read their
@@ -267,14 +270,14 @@ impl Catalog {
     }
 
     pub(super) async fn scan(&mut self, store: &dyn ObjectStore, now: Timestamp) -> Result<(), BucketError> {
-        let listed = list_blocks(store).await?;
+        let (listed, ownership) = (list_blocks(store).await?, Ownership::read(store).await?);
         let abridges = matches!(self.sources, Sources::AbridgedExcept(_));
         if abridges && self.scanned_at == 0 {
             self.blocks = indexed(store, &listed).await;
         }
         let before = std::mem::take(self);
         let mut known = before.blocks;
-        (self.scanned_at, self.sources) = (now, before.sources);
+        (self.scanned_at, self.sources, self.ownership) = (now, before.sources, ownership);
         let mut changed = Vec::new();
         for (ulid, listing) in listed {
             match known.remove(&ulid).filter(|known| known.listing == listing) {
@@ -300,6 +303,8 @@ impl Catalog {
             }
         }
         self.unread = self.errors.len();
+        let has_thanos_blocks = self.described().any(|(_, meta)| is_of_thanos(meta));
+        self.has_thanos_blocks = has_thanos_blocks;
         // Read the requests after the blocks, so that no request older than a listed block is missed.
         match read_requests(store).await {
             Ok(requests) => (self.deletions, self.held) = requests,
@@ -324,6 +329,12 @@ impl Catalog {
             }
         }
         Ok(())
+    }
+
+    /// The format of the blocks whose 2-day range is over.
+    pub(super) fn format(&self, settings: &CompactorSettings) -> BlockFormat {
+        let of_thanos = self.has_thanos_blocks.then_some(BlockFormat::Thanos);
+        (settings.block_format.or(of_thanos)).unwrap_or(self.ownership.default_format())
     }
 
     /// Returns the time of the scan, corrected for a local clock that is ahead. Retention and deletion use this time.
@@ -392,6 +403,7 @@ impl Catalog {
             held: self.held.clone(),
             size_cutoff: OnceLock::new(),
             sources: Sources::Whole,
+            ownership: self.ownership.clone(),
             ..*self
         };
         copy.held.foresee(settings, self.trusted_now(), &mut copy.deletions);

@@ -19,7 +19,7 @@ use super::{
     replicas::keep_series_labels,
     retention::digest,
     revision::{add_revision, is_revision},
-    settings::{CompactorSettings, Scope},
+    settings::CompactorSettings,
     sharing::{Portions, portion_count},
 };
 use crate::{
@@ -296,6 +296,7 @@ impl JobRun<'_> {
         Ok(Build {
             is_conversion: self.job.kind == Kind::Convert,
             shard_series: self.shard_series(),
+            packing: self.catalog.ownership.packing(),
             share: Share::Whole,
             fs: Arc::clone(&self.env.fs),
             dir: scratch.dir.clone(),
@@ -454,6 +455,7 @@ impl JobRun<'_> {
             nominal: result.nominal,
             sections: result.sections,
             as_thanos: self.settings.keeps_copy_labels,
+            by_default: self.settings.is_default,
             ..Provenance::default()
         };
         self.pass_on_deletions(&mut meta);
@@ -604,10 +606,7 @@ impl JobRun<'_> {
             let mut rules = block.pending_rules(self.settings, self.catalog.trusted_now());
             rules.retain(|_| self.job.kind != Kind::Convert && self.job.inputs.contains(&block.meta.ulid));
             let rules: Vec<String> = rules.iter().map(|rule| rule.fingerprint()).collect();
-            let (ulid, details) = (
-                block.meta.ulid,
-                details(text, &rules, self.settings.scope == Scope::Retention),
-            );
+            let (ulid, details) = (block.meta.ulid, details(text, &rules, &self.settings.author()));
             async move { mark_for_deletion(self.store, ulid, &details, now).await }
         };
         let marks: Vec<_> = blocks.iter().map(mark).collect();

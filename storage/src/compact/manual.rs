@@ -10,7 +10,7 @@ use super::{
     integrity::find_damage,
     job::{JobRun, Outcome, Scratch},
     plan::{Candidate, Job, Kind, Lineage, final_at},
-    reason::{SUPERSEDED, details},
+    reason::SUPERSEDED,
     recovery::unmark,
     settings::CompactorSettings,
 };
@@ -127,13 +127,7 @@ impl BlockEditor {
             .any(|other| other.candidate.supersedes(&block.candidate) && other.stream(&[]) == block.stream(&[]))
         {
             if !dry_run {
-                mark_for_deletion(
-                    &*self.store,
-                    ulid,
-                    &details(SUPERSEDED, &[], false),
-                    self.env.clock.now() / 1000,
-                )
-                .await?;
+                mark_for_deletion(&*self.store, ulid, SUPERSEDED, self.env.clock.now() / 1000).await?;
             }
             return Ok(0);
         }

@@ -35,6 +35,7 @@ mod recovery;
 mod cleanup;
 mod clock;
 mod preview;
+mod others;
 mod pass;
 mod manual;
 mod mend;
@@ -51,9 +52,11 @@ pub use integrity::{find_damage, recover_metas, verify_local};
 pub use job::Outcome;
 pub use losses::losses_by_upload;
 pub use manual::{BlockEditor, Conversion, Rewrite, Semantics};
+pub use others::StandDown;
 pub use overview::{BlockOverview, Overview, Timeline};
 pub use pass::{Progress, Report};
 pub use provenance::block_of_thanos;
+pub(crate) use provenance::is_of_thanos;
 pub use recovery::{given_up_sources, missing_successors};
 pub use repair::Repair;
 pub use restore::{MergedBack, RestorePlan, Wanted};
@@ -105,8 +108,24 @@ impl Compactor {
     /// the work directory is unusable. Other failures are in the report.
     pub async fn run_once(&mut self, progress: Progress<'_>) -> Result<Report, CompactError> {
         let result = self.pass(progress).await;
+        self.record(result.as_ref());
+        result
+    }
+
+    /// Takes the place of a pass that a default compactor must not make.
+    pub fn stand_down(&mut self, reason: StandDown) -> Report {
+        let report = Report {
+            stood_down: Some(reason),
+            ..Report::default()
+        };
+        self.catalog = Catalog::abridged();
+        self.record(Ok(&report));
+        report
+    }
+
+    fn record(&self, result: Result<&Report, &CompactError>) {
         let metrics = &self.metrics;
-        match &result {
+        match result {
             Err(_) => drop(metrics.failures.inc()),
             Ok(report) => {
                 metrics.quarantined.set(report.quarantined as i64);
@@ -127,7 +146,6 @@ impl Compactor {
                 }
             }
         }
-        result
     }
 
     /// Verifies the blocks that are due, as far as the byte budget allows, and heals damaged ones where that loses
@@ -206,6 +224,7 @@ impl Compactor {
             Some(leases) => leases,
             None => Leases::open(Arc::clone(&self.store), Arc::clone(&self.env.clock), self.id()).await?,
         };
+        self.settings.id.clone_from(&leases.owner);
         let pass = Pass {
             env: &self.env,
             store: &*self.store,

@@ -9,9 +9,9 @@ use super::{
     job::{INDEX_SIZE_REASON, JobRun, Outcome, keep_apart, quarantine},
     lease::Leases,
     metrics::CompactorMetrics,
+    others::{StandDown, foreign_work, remember_thanos},
     plan::{Job, Kind, Obstacle, forecast, plan},
     preview::{by_stream, describe, explain, policy, unreadable},
-    provenance::Provenance,
     reason::{EXPIRED, SUPERSEDED, details},
     recovery::{Ground, restorations},
     schedule::{Attempt, Ended, Schedule},
@@ -21,8 +21,8 @@ use super::{
 use crate::{
     block::{BlockFormat, BlockWriteError},
     bucket::{
-        BucketError, DELETION_MARK_FILE, ObjectStore, RESTORED_MARK_FILE, block_object, list_block, mark_for_deletion,
-        object, prune_removals, record_removal,
+        BucketError, DELETION_MARK_FILE, ObjectStore, block_object, list_block, mark_for_deletion, object,
+        prune_removals, record_removal,
     },
     index::IndexWriteError,
 };
@@ -33,10 +33,6 @@ use std::{
     sync::Once,
 };
 use ulid::Ulid;
-
-/// How long a block from another compactor counts as recent. A compactor with `stand_down` set does nothing while the
-/// bucket has such a block.
-const RECENT_WORK_MS: i64 = 24 * 3_600_000;
 
 const THANOS_WARNING: &str = "downsampling partitions: if a Thanos store gateway reads this bucket, give the receivers \
     --block.partition-series=0, because its downsampled queries omit the partitions that are not downsampled yet";
@@ -60,8 +56,8 @@ pub struct Report {
     pub leased: usize,
     /// Operations that failed. The next pass retries them.
     pub failed: usize,
-    /// If this compactor did nothing because another one is active: a recent block that the other one wrote.
-    pub stood_down: Option<Ulid>,
+    /// Why a default compactor did nothing.
+    pub stood_down: Option<StandDown>,
     /// Deletion marks removed, because the replacing block is lost or retention was extended.
     pub restored: usize,
     /// Blocks whose work cannot be done until an operator repairs them or frees disk space.
@@ -148,15 +144,20 @@ impl State {
 
 impl Pass<'_> {
     pub(super) async fn run(mut self, catalog: &mut Catalog) -> Result<Report, CompactError> {
-        let mut loan = None;
+        let (mut loan, mut is_first) = (None, true);
         loop {
             catalog.sources = Sources::AbridgedExcept(self.state.needed.clone());
             catalog.scan(self.store, self.env.clock.now()).await?;
             for error in std::mem::take(&mut catalog.errors) {
                 self.fail("read the bucket", &error);
             }
-            if self.settings.stand_down {
-                self.report.stood_down = foreign_work(catalog, &self.leases.owner);
+            if std::mem::take(&mut is_first)
+                && let Err(error) = remember_thanos(self.store, catalog, self.settings).await
+            {
+                self.fail("record that Thanos uses the bucket", &error);
+            }
+            if self.settings.is_default {
+                self.report.stood_down = foreign_work(catalog, &self.leases.owner).map(StandDown::RecentBlock);
                 if self.report.stood_down.is_some() {
                     return Ok(self.report);
                 }
@@ -477,7 +478,7 @@ impl Pass<'_> {
                 continue;
             }
             let (store, block) = (self.store, &live[&ulid].candidate);
-            let details = details(reason, &[], self.settings.scope == Scope::Retention);
+            let details = details(reason, &[], &self.settings.author());
             let mark = async {
                 if reason == EXPIRED && block.resolution == 0 {
                     record_removal(store, ulid, &block.sources).await?;
@@ -610,23 +611,4 @@ impl Pass<'_> {
             self.count_marks(SUPERSEDED, job.retired().len());
         }
     }
-}
-
-/// Returns the ULID of a block that was recently written by a compactor other than `own_id`, if there is one.
-fn foreign_work(catalog: &Catalog, own_id: &str) -> Option<Ulid> {
-    let made_here = catalog
-        .blocks
-        .values()
-        .filter(|stored| !stored.listing.files.contains_key(RESTORED_MARK_FILE));
-    let mut metas = made_here.filter_map(|stored| stored.valid_meta());
-    let foreign = metas.rfind(|meta| {
-        let written = i64::try_from(meta.ulid.timestamp_ms()).unwrap_or(i64::MAX);
-        catalog.scanned_at.saturating_sub(written) < RECENT_WORK_MS
-            && !Provenance::of(meta).converted
-            && match &*Provenance::of(meta).compactor {
-                "" => meta.thanos.as_ref().is_some_and(|thanos| thanos.source == "compactor"),
-                id => id != own_id,
-            }
-    });
-    foreign.map(|meta| meta.ulid)
 }

@@ -42,8 +42,8 @@ pub(super) fn policy(catalog: &Catalog, settings: &CompactorSettings, stream: &S
         // other users of the disk, such as the WAL.
         bytes_max: free / 5 * 2,
         range_max: catalog.range_max(settings),
-        format: settings.block_format,
-        convert: settings.block_format != BlockFormat::Thanos && settings.scope == Scope::All,
+        format: catalog.format(settings),
+        convert: catalog.format(settings) != BlockFormat::Thanos && settings.scope == Scope::All,
     }
 }
 

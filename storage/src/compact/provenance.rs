@@ -36,6 +36,9 @@ pub(super) struct Provenance {
     /// Thanos are gone.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) as_thanos: bool,
+    /// Whether the compactor ran by default.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) by_default: bool,
     /// Whether an operator converted the block, so that its ULID is no sign of a running compactor.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) converted: bool,
@@ -73,9 +76,13 @@ impl Provenance {
 }
 
 /// Whether the block was written by Thanos, or by a Narthex compactor that runs as a replacement for Thanos's.
-pub(super) fn is_of_thanos(meta: &BlockInfo) -> bool {
+pub(crate) fn is_of_thanos(meta: &BlockInfo) -> bool {
     // Narthex writes a `version` in the `thanos` section; Thanos omits it.
-    meta.thanos.as_ref().is_some_and(|thanos| thanos.version == 0) || Provenance::of(meta).as_thanos
+    meta.thanos.as_ref().is_some_and(|thanos| thanos.version == 0)
+        || meta
+            .unknown
+            .get(KEY)
+            .is_some_and(|section| section["as_thanos"] == true)
 }
 
 /// Searches the newest and oldest blocks for one written by Thanos, or by a compactor that replaces Thanos's.

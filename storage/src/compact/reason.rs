@@ -16,6 +16,8 @@ pub(super) const PARENTS_RESTORED: &str = "damaged; restored from its parents";
 /// block.
 const RULES: &str = "; series retention ";
 const BY_TOOL: &str = " (tools bucket retention)";
+/// Precedes the ID of a default compactor, which a parenthesis follows.
+const BY_DEFAULT: &str = " (default compactor ";
 
 const THANOS_EXPIRED: &str = "block exceeding retention of";
 const THANOS_REPLACED: [&str; 5] = [
@@ -37,6 +39,17 @@ pub(super) enum Cause {
     Manual,
 }
 
+/// Who applied a retention to a block.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Author {
+    /// A compactor that an operator has asked for.
+    Compactor,
+    /// The default compactor with this ID.
+    DefaultCompactor(String),
+    /// Thanos or the retention tool. A compactor without a retention must not conclude that the block should be restored.
+    Tool,
+}
+
 /// The parsed `details` of a deletion mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Reason {
@@ -44,15 +57,17 @@ pub(super) struct Reason {
     /// Fingerprints of the series retention rules that were due for the block when it was marked. The block still has
     /// the samples that they remove.
     pub(super) rules: Vec<String>,
-    /// Whether the deletion mark was made by Thanos's retention or by a separate retention tool. If so, a compactor
-    /// that has no retention configured must not conclude that the block should be restored.
-    pub(super) by_tool: bool,
+    pub(super) author: Author,
 }
 
 impl Reason {
     pub(super) fn parse(details: &str) -> Self {
-        let by_tool = details.ends_with(BY_TOOL) || details.starts_with(THANOS_EXPIRED);
-        let details = details.strip_suffix(BY_TOOL).unwrap_or(details);
+        let (details, author) = match (details.strip_suffix(BY_TOOL), details.split_once(BY_DEFAULT)) {
+            (Some(details), _) => (details, Author::Tool),
+            (_, Some((details, id))) => (details, Author::DefaultCompactor(id.trim_end_matches(')').to_owned())),
+            _ if details.starts_with(THANOS_EXPIRED) => (details, Author::Tool),
+            _ => (details, Author::Compactor),
+        };
         let (text, rules) = details.split_once(RULES).unwrap_or((details, ""));
         let names_successor = text
             .strip_prefix(REPLACED_BY)
@@ -65,7 +80,7 @@ impl Reason {
             _ => Cause::Manual,
         };
         let rules = rules.split_whitespace().map(str::to_owned).collect();
-        Self { cause, rules, by_tool }
+        Self { cause, rules, author }
     }
 }
 
@@ -78,9 +93,13 @@ impl crate::bucket::DeletionMark {
 
 /// Builds the `details` of a deletion mark. `text` is one of this module's constants, and `rules` are fingerprints of
 /// series retention rules.
-pub(super) fn details(text: &str, rules: &[String], by_tool: bool) -> String {
+pub(super) fn details(text: &str, rules: &[String], author: &Author) -> String {
     let is_retention = text == EXPIRED || !rules.is_empty();
     let separator = if rules.is_empty() { "" } else { RULES };
-    let tool = if by_tool && is_retention { BY_TOOL } else { "" };
-    format!("{text}{separator}{}{tool}", rules.join(" "))
+    let author = match author {
+        Author::Tool if is_retention => BY_TOOL.to_owned(),
+        Author::DefaultCompactor(id) if is_retention => format!("{BY_DEFAULT}{id})"),
+        _ => String::new(),
+    };
+    format!("{text}{separator}{}{author}", rules.join(" "))
 }

@@ -5,7 +5,7 @@ use super::{
     catalog::{Catalog, Stored, own_sources, sources_of},
     error::CompactError,
     provenance::Provenance,
-    reason::{Cause, Reason},
+    reason::{Author, Cause, Reason},
     retention::{Periods, SeriesRule, has_expired},
     revision::{add_revision, is_manual_revision, is_revision},
     settings::{CompactorSettings, Scope},
@@ -277,8 +277,12 @@ pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> V
     let mut restorations = Vec::new();
     for (stored, meta, tenant, _) in catalog.owned(settings) {
         let Some(reason) = &stored.reason else { continue };
-        let is_authority =
-            |is_set: bool| knows_retention && (is_set || !reason.by_tool || settings.scope == Scope::Retention);
+        let is_authority = |is_set: bool| match settings.author() {
+            _ if !knows_retention => false,
+            own @ Author::DefaultCompactor(_) => reason.author == own,
+            Author::Compactor => is_set || reason.author != Author::Tool,
+            Author::Tool => true,
+        };
         let periods = catalog.periods(settings, &tenant);
         let period = periods.of(meta.resolution());
         let is_expiry = reason.cause == Cause::Expired && is_authority(!period.is_zero());

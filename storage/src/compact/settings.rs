@@ -1,6 +1,6 @@
 //! Settings of the compactor.
 
-use super::retention::Retention;
+use super::{reason::Author, retention::Retention};
 use crate::{
     block::{BlockFormat, BlockInfo, Partition},
     columnar::SHARD_SERIES,
@@ -68,14 +68,18 @@ pub struct CompactorSettings {
     /// Whether to keep the labels that distinguish ring copies, as Thanos does, unless [`Self::deduplication`] names
     /// them. Otherwise the copies are merged.
     pub keeps_copy_labels: bool,
-    /// Whether to do nothing while the bucket has recent blocks from another compactor.
-    pub stand_down: bool,
+    /// Whether nobody asked for this compactor. It then does nothing while the bucket has recent blocks from one that
+    /// was asked for, and takes back only its own expiries.
+    pub is_default: bool,
+    /// The compactor's ID, from its first pass on.
+    pub(super) id: String,
     /// Which work to do.
     pub scope: Scope,
     /// The blocks to work on, so that several compactors can share a bucket.
     pub selector: crate::bucket::Selector,
-    /// The format of the blocks whose 2-day range is over. Newer blocks always have the Thanos format.
-    pub block_format: BlockFormat,
+    /// The format of the blocks whose 2-day range is over; `None` for the bucket's own. Newer blocks always have the
+    /// Thanos format.
+    pub block_format: Option<BlockFormat>,
     /// Maximum number of series in a shard of a columnar block.
     pub shard_series: usize,
     /// The most jobs that run at once. Fewer do if the disk or the memory is short.
@@ -107,9 +111,10 @@ impl CompactorSettings {
             deduplication: None,
             deduplicates_series_labels: true,
             keeps_copy_labels: false,
-            stand_down: false,
+            is_default: false,
+            id: String::new(),
             scope: Scope::All,
-            block_format: BlockFormat::Thanos,
+            block_format: None,
             shard_series: SHARD_SERIES,
             jobs_max: 1,
             redundant_delay: None,
@@ -141,6 +146,15 @@ impl CompactorSettings {
             partition
         } else {
             Partition::default()
+        }
+    }
+
+    /// How this compactor signs the deletion marks of a retention.
+    pub(super) fn author(&self) -> Author {
+        match self.scope {
+            Scope::Retention => Author::Tool,
+            _ if self.is_default => Author::DefaultCompactor(self.id.clone()),
+            _ => Author::Compactor,
         }
     }
 

@@ -12,6 +12,7 @@ mod space;
 mod abridged;
 mod partitions;
 mod untidy;
+mod ownership;
 
 use super::*;
 use crate::{
@@ -300,22 +301,6 @@ fn no_query_mark_survives_a_rewrite_and_prevents_downsampling() {
             .count(),
         1
     );
-}
-
-#[test]
-fn stand_down_mode_skips_work_for_a_day_after_another_compactor_wrote_a_block() {
-    let mut world = World::new();
-    world.upload_copy(0, 0);
-    world.settings.stand_down = true;
-    let fs = MemoryFs::new();
-    let pass = |world: &World| block_on(world.compactor(world.bucket.clone(), &fs).run_once(&|_| {})).unwrap();
-    assert_eq!(pass(&world).downsampled, 2);
-    world.upload_copy(0, 1);
-    assert!(world.compact().stood_down.is_some());
-    assert_eq!(pass(&world).compacted, 1, "a restart is not another compactor");
-    world.upload_copy(0, 2);
-    world.clock.set(21 * DAY + HOUR);
-    assert_eq!(world.compact().compacted, 1);
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub use part::Projection;
 
 use crate::chunk::{
     ChunkError,
-    aggregate::{self, Aggregate, ENCODING_AGGREGATE},
+    aggregate::{self, Aggregate},
     decode, downsampled, is_histogram,
     note::Note,
 };
@@ -43,7 +43,7 @@ pub fn downsample(chunks: &[Chunk], resolution: i64) -> Result<Vec<Chunk>, Chunk
     let mut samples = SampleBuffer::default();
     for chunk in chunks {
         if downsampled::is_downsampled(chunk) {
-            if chunk.encoding == ENCODING_AGGREGATE
+            if !crate::chunk::column::is_aggregate_column(chunk)
                 && aggregate::find(&chunk.data, Aggregate::Sum)?.is_some_and(|(encoding, _)| is_histogram(encoding))
             {
                 floats.finish_chunk(&mut out);

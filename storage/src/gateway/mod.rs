@@ -41,6 +41,7 @@ mod saved;
 mod classify;
 mod arrivals;
 mod sync;
+mod formats;
 mod publish;
 mod follow;
 mod select;
@@ -54,6 +55,7 @@ mod stored;
 
 pub use coverage::LocalData;
 pub use deletions::part_for_copies;
+pub use formats::Formats;
 pub(crate) use owners::owners;
 pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};
 pub use root::ListingId;
@@ -307,6 +309,15 @@ impl Gateway {
         let loaded = state.blocks().filter(|block| block.meta().compaction.level > 1);
         let unloaded = state.unloaded.values().filter_map(|summary| summary.last_compacted);
         Some(loaded.map(|block| block.ulid()).chain(unloaded).max()?.timestamp_ms() as i64)
+    }
+
+    /// Returns the formats of the served blocks, and who wrote them.
+    pub fn formats(&self) -> Formats {
+        let state = self.shared.state();
+        let loaded = state.blocks().map(|block| Formats::of(block.meta()));
+        loaded
+            .chain(state.unloaded.values().map(|summary| summary.formats))
+            .sum()
     }
 
     /// Returns the metadata of one tenant's blocks, sorted by start time.

@@ -47,6 +47,7 @@ impl Shared {
                 first: first.ulid(),
                 last_upload: *blocks.iter().filter_map(|block| block.sources().last()).max()?,
                 last_compacted: compacted.map(|block| block.ulid()).max(),
+                formats: blocks.iter().map(|block| super::Formats::of(block.meta())).sum(),
             };
             Some((tenant.to_string(), summary))
         });

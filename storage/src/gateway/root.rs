@@ -94,6 +94,8 @@ pub(super) struct Summary {
     pub(super) last_upload: Ulid,
     /// The newest compacted block.
     pub(super) last_compacted: Option<Ulid>,
+    #[serde(default)]
+    pub(super) formats: super::Formats,
 }
 
 impl Summary {

@@ -109,7 +109,18 @@ pub(super) fn wrong_clock(rig: &Rig) -> Result<()> {
 
 pub(super) fn no_compactor(rig: &Rig) -> Result<()> {
     let bucket = Bucket::new(rig)?;
-    let receiver = rig.watch(Launch::narthex(&rig.home()?)?.with(&bucket.flag).start()?)?;
+    std::fs::write(
+        bucket.dir.join("notes.txt"),
+        "The bucket is not empty, so nobody founds it.",
+    )?;
+    let receiver = rig.fires("NarthexRetentionNotApplied", || {
+        rig.watch(
+            Launch::narthex(&rig.home()?)?
+                .with(&bucket.flag)
+                .with("--retention=90d")
+                .start()?,
+        )
+    })?;
     let await_problem = |is_listed: bool| {
         eventually(|| {
             ensure!(rig.problems().contains("NarthexNoCompactor") == is_listed);
@@ -118,6 +129,14 @@ pub(super) fn no_compactor(rig: &Rig) -> Result<()> {
     };
     await_problem(true)?;
     ensure!(receiver.log().contains("no compactor works on the bucket"));
-    let _compactor = rig.node("compact", &[&bucket.flag, "--wait"])?;
+    let _compactor = rig.node("compact", &[&bucket.flag, "--wait", "--retention=90d"])?;
     await_problem(false)
+}
+
+pub(super) fn single_copy(rig: &Rig) -> Result<()> {
+    let bucket = Bucket::new(rig)?;
+    let first = rig.node("receive", &[&bucket.flag])?;
+    let join = || rig.node("receive", &[&bucket.flag, &grpc_flag("cluster.join", &first)]);
+    let _second = join()?;
+    rig.fires("NarthexRingKeepsOneCopy", join).map(drop)
 }

@@ -204,8 +204,8 @@ fn a_directory_of_a_newer_format_is_refused_and_left_intact() -> Result<()> {
     assert_eq!(server.probe().push_one("kept", now, 1.0)?.status, 204);
     server.kill()?;
     let file = launch.data.join("format-version");
-    assert_eq!(std::fs::read_to_string(&file)?, "1\n");
-    for (content, expected) in [("3\n", "has format version 3"), ("\0\0", "is damaged")] {
+    assert_eq!(std::fs::read_to_string(&file)?, "3\n");
+    for (content, expected) in [("4\n", "has format version 4"), ("\0\0", "is damaged")] {
         std::fs::write(&file, content)?;
         let mut refused = launch.spawn()?;
         assert!(!refused.wait_end(TIMEOUT)?.success());

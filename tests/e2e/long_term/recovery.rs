@@ -205,12 +205,11 @@ fn a_separate_reader_applies_a_deletion_before_the_response_or_is_named_in_it() 
 }
 
 #[test]
-fn only_a_new_data_directory_becomes_columnar_and_it_heals_and_compacts_after_a_restore() -> Result<()> {
+fn only_a_data_directory_of_this_release_becomes_columnar_and_it_heals_and_compacts_after_a_restore() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [old, new, restored, backups] =
         ["old", "new", "restored", "backups"].map(|name| Site::new(&dir.path().join(name), "data").unwrap());
     let flags = [
-        "--data.initial-block-format=columnar",
         "--web.enable-admin-api",
         "--consistency-delay=0s",
         "--wait-interval=100ms",
@@ -236,14 +235,14 @@ fn only_a_new_data_directory_becomes_columnar_and_it_heals_and_compacts_after_a_
         })
     };
     let version = |site: &Site| std::fs::read_to_string(site.bucket.with_file_name("format-version"));
-    Launch::narthex(&dir.path().join("old"))?.start()?.kill()?;
+    std::fs::create_dir(old.bucket.with_file_name("wal"))?;
     let at = now_ms() - 9 * 86_400_000;
     for (name, site, expected) in [("old", &old, 1), ("new", &new, 2)] {
         let node = start(name)?;
         write(&node, "main", "m", &[(at, 1.0)])?;
         cut(&node)?;
         await_blocks(site, expected, &|_| true)?;
-        assert_eq!(version(site)?, format!("{expected}\n"));
+        assert_eq!(version(site)?, if expected == 1 { "1\n" } else { "3\n" });
     }
 
     let to = backups.flag("objstore-backup");
@@ -253,7 +252,7 @@ fn only_a_new_data_directory_becomes_columnar_and_it_heals_and_compacts_after_a_
         .args(["tools", "restore", &to])
         .current_dir(dir.path().join("restored"));
     output_of(restore.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)?;
-    assert_eq!(version(&restored)?, "2\n");
+    assert_eq!(version(&restored)?, "3\n");
     let block = await_blocks(&restored, 2, &|_| true)?;
     damage(&block)?;
     let node = start("restored")?;

@@ -35,7 +35,7 @@ pub(super) fn divide(
         u64::MAX => 0,
         undivided_max => bits_for(ring_series(core, tenant_id, &all), undivided_max).max(bits_min(core, tenant)),
     };
-    if bits == 0 || slots.is_empty() {
+    if bits == 0 || slots.is_empty() || core.forbids_partitions.as_ref().is_some_and(|forbids| forbids()) {
         return vec![(Partition::default(), slots)];
     }
     let runs = Vec::from_iter(slots.chunks(THREAD_SERIES));

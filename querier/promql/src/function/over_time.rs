@@ -257,7 +257,11 @@ impl HistogramTotal {
             reset_hint: total.reset_hint,
             ..Histogram::default()
         });
-        Some([(total, self.count, flags)].into_iter().chain(rest.map(|rest| (rest, 0.0, flags))))
+        Some(
+            [(total, self.count, flags)]
+                .into_iter()
+                .chain(rest.map(|rest| (rest, 0.0, flags))),
+        )
     }
 
     pub(crate) fn from_parts(sum: Histogram, count: f64, [reset, not_reset, bounds_reconciled]: [bool; 3]) -> Self {

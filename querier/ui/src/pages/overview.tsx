@@ -144,6 +144,24 @@ function Problems({ problems, session }: { problems: Problem[]; session: Session
   );
 }
 
+/** The nodes of a ring share a bucket, so each kind of advice is shown once. */
+function Advice({ nodes }: { nodes: NodeStatus[] }) {
+  const byFix = new Map(nodes.flatMap((node) => node.advice ?? []).map((advice) => [advice.fix, advice.text]));
+  if (!byFix.size) return null;
+  return (
+    <Card title="Advice">
+      {[...byFix].map(([fix, text]) => (
+        <p key={fix}>
+          <strong>{text}</strong>{" "}
+          <span class="muted">
+            <Prose text={fix} />
+          </span>
+        </p>
+      ))}
+    </Card>
+  );
+}
+
 function BusiestSenders({ facts }: { facts: Facts }) {
   const active = activeSenders(facts);
   return (
@@ -210,6 +228,7 @@ export function Overview({ session }: { session: Session }) {
           {isWaiting({ session, facts }) && <FirstSample />}
           {all && <Trends hasQueries={session.pages.includes("query")} />}
           <Figures {...{ session, facts }} />
+          <Advice nodes={facts.nodes} />
           {isQuerier(session) && <Rings rings={rings} nodes={facts.nodes} />}
           {hasEndpoints(facts) && <Stores stores={stores} />}
           {hasSamples(facts) && <BusiestSenders facts={facts} />}

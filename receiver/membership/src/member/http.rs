@@ -353,7 +353,11 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
             Err(error) => return refused(StatusCode::CONFLICT, &format!("{error:#}")),
         }
     }
-    match group.propose_with(Some(command), Vec::from_iter(edit.clone())).await {
+    let choice = matches!(command, Command::SetReplicationFactor { .. }).then(|| membership.choice_of_factor());
+    match group
+        .propose_with(Some(command), edit.clone().into_iter().chain(choice).collect())
+        .await
+    {
         Ok(epoch) => {
             let mut warnings = unused_keys(&change, &body);
             if let Some((key, spec)) = &section {

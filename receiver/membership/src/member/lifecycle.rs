@@ -39,7 +39,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         group,
         current,
         join_addresses: settings.cluster_join.clone(),
-        factor: settings.cluster_replication_factor,
+        factor: settings.replication_factor(),
         zone: settings.cluster_zone.clone(),
         weight: settings.cluster_weight,
         discovery: settings.store_sync_interval,
@@ -150,9 +150,18 @@ impl Lifecycle {
             }
             let announced = match self.should_bootstrap().await {
                 true => {
-                    self.group
+                    let founded = self
+                        .group
                         .bootstrap(address, zone, weight, newest_ms, self.factor)
-                        .await
+                        .await;
+                    if founded.is_ok() && self.membership.given_factor == Some(1) {
+                        // Without the record, only the members that lack the flag advise more copies.
+                        let _ = self
+                            .group
+                            .propose_with(None, vec![self.membership.choice_of_factor()])
+                            .await;
+                    }
+                    founded
                 }
                 false => {
                     self.membership.standing.joining.send_replace(known.is_none());

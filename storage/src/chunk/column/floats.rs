@@ -13,6 +13,15 @@ const POWERS: [f64; 23] = [
 /// In place of an exponent: the integers are the floats' bits.
 const RAW: u8 = 255;
 
+/// In place of an exponent: the floats are stored without regard to the estimate.
+const ALONE: u8 = 254;
+
+/// In place of an exponent: the estimate is exact.
+const AS_EXPECTED: u8 = 253;
+
+/// The NaN that Prometheus scrapes.
+const EXPECTED_NAN: u64 = 0x7ff8_0000_0000_0001;
+
 /// Limit on the magnitude of a scaled value.
 const SCALED_MAX: f64 = (1u64 << 51) as f64 - 1.0;
 
@@ -41,6 +50,11 @@ fn to_float(scaled: i64) -> f64 {
 #[inline(always)]
 fn fits(value: f64, power: f64) -> bool {
     (value * power).abs() < SCALED_MAX
+}
+
+#[inline(always)]
+fn scale_or_zero(value: f64, power: f64) -> i64 {
+    if fits(value, power) { scale(value, power) } else { 0 }
 }
 
 /// What must be added to the bits of the decoded value to get those of `value`.
@@ -83,6 +97,58 @@ pub(super) fn encode(values: &[f64], out: &mut Vec<u8>) {
     }
 }
 
+/// Like [`encode`], for floats of which the reader has an estimate.
+pub(super) fn encode_near(values: &[f64], expected: &[f64], out: &mut Vec<u8>) {
+    let errors = values.iter().zip(expected);
+    let mut errors =
+        Vec::from_iter(errors.map(|(value, expected)| value.to_bits().wrapping_sub(bits_of(*expected)) as i64));
+    if errors.iter().all(|error| *error == 0) {
+        return out.push(AS_EXPECTED);
+    }
+    let alone = |out: &mut Vec<u8>| {
+        out.push(ALONE);
+        encode(values, out);
+    };
+    let raw = |out: &mut Vec<u8>| {
+        out.push(RAW);
+        integers::encode(&mut errors, out);
+    };
+    let scaled = |out: &mut Vec<u8>| encode_scaled(values, expected, best_exponent(values).0, out);
+    shorter(alone, |out| shorter(scaled, raw, out), out);
+}
+
+/// Reverses [`encode_near`].
+pub(super) fn decode_near(cursor: &mut Cursor<'_>, expected: &[f64]) -> Option<Vec<f64>> {
+    let (mut errors, mut values) = (Vec::new(), Vec::new());
+    match cursor.array()? {
+        [AS_EXPECTED] => values.extend(expected.iter().map(|value| f64::from_bits(bits_of(*value)))),
+        [ALONE] => decode(cursor, expected.len(), &mut values)?,
+        [RAW] => {
+            integers::decode(cursor, expected.len(), &mut errors)?;
+            let value = |(expected, error): (&f64, i64)| f64::from_bits(bits_of(*expected).wrapping_add_signed(error));
+            values.extend(expected.iter().zip(errors).map(value));
+        }
+        [exponent] => {
+            let power = *POWERS.get(usize::from(exponent))?;
+            integers::decode(cursor, expected.len(), &mut errors)?;
+            let value =
+                |(expected, error): (&f64, i64)| to_float(scale_or_zero(*expected, power).wrapping_add(error)) / power;
+            values.extend(expected.iter().zip(errors).map(value));
+            apply_patches(cursor, &mut values)?;
+        }
+    }
+    Some(values)
+}
+
+/// The bits of an estimate. Those of a computed NaN depend on the processor, so one NaN stands for all.
+fn bits_of(expected: f64) -> u64 {
+    if expected.is_nan() {
+        EXPECTED_NAN
+    } else {
+        expected.to_bits()
+    }
+}
+
 /// Returns the length and the value of each of the `runs`, without a branch on each value.
 fn collapse(values: &[f64], runs: usize) -> (Vec<i64>, Vec<f64>) {
     let (mut starts, mut run) = (vec![0; runs + 1], 1);
@@ -120,8 +186,8 @@ fn encode_values(values: &[f64], out: &mut Vec<u8>) {
         );
     };
     match best_exponent(values) {
-        (exponent, ..DENSE_BITS) => encode_scaled(values, exponent, out),
-        (exponent, _) => shorter(raw, |out| encode_scaled(values, exponent, out), out),
+        (exponent, ..DENSE_BITS) => encode_scaled(values, &[], exponent, out),
+        (exponent, _) => shorter(raw, |out| encode_scaled(values, &[], exponent, out), out),
     }
 }
 
@@ -149,7 +215,8 @@ fn best_exponent(values: &[f64]) -> (u8, u32) {
     (best.1, best.0 / sample.len().max(1) as u32)
 }
 
-fn encode_scaled(values: &[f64], exponent: u8, out: &mut Vec<u8>) {
+/// Stores each scaled value less the scaled value that is `expected`, if there is one.
+fn encode_scaled(values: &[f64], expected: &[f64], exponent: u8, out: &mut Vec<u8>) {
     let power = POWERS[usize::from(exponent)];
     let (mut scaled, mut corrections) = (vec![0; values.len()], vec![0; values.len()]);
     let (all_fit, inexact) = with_cpu_features(
@@ -183,6 +250,9 @@ fn encode_scaled(values: &[f64], exponent: u8, out: &mut Vec<u8>) {
             }
             previous = *scaled;
         }
+    }
+    for (scaled, expected) in scaled.iter_mut().zip(expected) {
+        *scaled -= scale_or_zero(*expected, power);
     }
     out.push(exponent);
     integers::encode(&mut scaled, out);
@@ -251,8 +321,13 @@ fn decode_values(cursor: &mut Cursor<'_>, count: usize, out: &mut Vec<f64>) -> O
             integers::decode_as(cursor, count, out, move |scaled| to_float(scaled) / power)?;
         }
     }
-    patch(cursor, &mut out[start..], u64::wrapping_add_signed)?;
-    patch(cursor, &mut out[start..], |_, bits| bits as u64)
+    apply_patches(cursor, &mut out[start..])
+}
+
+/// Reads the corrections and the exceptions.
+fn apply_patches(cursor: &mut Cursor<'_>, values: &mut [f64]) -> Option<()> {
+    patch(cursor, values, u64::wrapping_add_signed)?;
+    patch(cursor, values, |_, bits| bits as u64)
 }
 
 fn patch(cursor: &mut Cursor<'_>, values: &mut [f64], combine: impl Fn(u64, i64) -> u64) -> Option<()> {

@@ -1,6 +1,10 @@
 //! Turns the chunks of a series into columns, and compares each column with the samples that went into it.
 
-use super::{Aggregates, Column, ENCODING_AGGREGATE_COLUMN, ENCODING_COLUMN, floats, integers};
+use super::{
+    ENCODING_AGGREGATE_COLUMN, ENCODING_COLUMN, ENCODING_DENSE_AGGREGATE_COLUMN,
+    aggregates::{self, Aggregates},
+    floats, histograms, integers,
+};
 use crate::{
     chunk::{
         ChunkError, ENCODING_XOR, ENCODING_XOR2, XorReader,
@@ -31,9 +35,20 @@ const GAP_MS_MAX: u64 = 15 * 60_000;
 
 const MISMATCH: ChunkError = ChunkError::Malformed("a column differs from the samples that it was made from");
 
+/// Which encodings a writer uses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Packing {
+    /// Only those that release 0.5 reads.
+    #[default]
+    Compatible,
+    /// Also those for histograms, and the smaller one for aggregates.
+    Dense,
+}
+
 /// Buffers that are reused from series to series.
 #[derive(Default)]
 pub(crate) struct Packer {
+    packing: Packing,
     /// The samples of the open column.
     open: SampleBuffer,
     /// The number of samples in each chunk of the open column.
@@ -42,6 +57,13 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
+    pub(crate) fn new(packing: Packing) -> Self {
+        Self {
+            packing,
+            ..Self::default()
+        }
+    }
+
     /// Converts sorted, disjoint chunks. A chunk that no column can represent exactly is returned as it is.
     pub(crate) fn pack(&mut self, chunks: &[Chunk]) -> Result<Vec<Chunk>, ChunkError> {
         let (mut out, mut decoder) = (Vec::new(), SeriesDecoder::new(chunks, TimeRange::ALL));
@@ -65,12 +87,15 @@ impl Packer {
             open.starts.clear();
             self.close(&mut out)?;
             out.push(match read_aggregates(chunk) {
-                Some(aggregates) => pack_aggregates(chunk, &aggregates)?,
+                Some(aggregates) => pack_aggregates(chunk, &aggregates, self.packing)?,
                 None => chunk.clone(),
             });
         }
         self.close(&mut out)?;
-        Ok(out)
+        Ok(match self.packing {
+            Packing::Compatible => out,
+            Packing::Dense => histograms::pack(&out),
+        })
     }
 
     fn has_room_for(&self, chunk: &Chunk) -> bool {
@@ -78,14 +103,14 @@ impl Packer {
         let (Some(first), Some(last)) = (times.first(), times.last()) else {
             return true;
         };
-        let interval = last.abs_diff(*first) / (times.len() as u64 - 1).max(1);
-        first.div_euclid(SLICE_MS) == chunk.min_time.div_euclid(SLICE_MS)
-            && chunk.min_time.abs_diff(*last) <= interval.saturating_mul(3).clamp(GAP_MS, GAP_MS_MAX)
+        continues([*first, *last], times.len(), chunk)
             && times.len() + sample_count(chunk.encoding, &chunk.data).map_or(0, usize::from) <= COLUMN_SAMPLES
     }
 
     fn close(&mut self, out: &mut Vec<Chunk>) -> Result<(), ChunkError> {
-        let Self { open, lengths, decoded } = self;
+        let Self {
+            open, lengths, decoded, ..
+        } = self;
         let (Some(&min_time), Some(&max_time)) = (open.timestamps.first(), open.timestamps.last()) else {
             return Ok(());
         };
@@ -107,8 +132,15 @@ impl Packer {
     }
 }
 
+/// Whether `chunk` follows a column of `count` samples from `first` to `last` on the same day and without a gap.
+pub(super) fn continues([first, last]: [Timestamp; 2], count: usize, chunk: &Chunk) -> bool {
+    let interval = last.abs_diff(first) / (count as u64 - 1).max(1);
+    first.div_euclid(SLICE_MS) == chunk.min_time.div_euclid(SLICE_MS)
+        && chunk.min_time.abs_diff(last) <= interval.saturating_mul(3).clamp(GAP_MS, GAP_MS_MAX)
+}
+
 /// Encodes the part of a column that precedes its values. Both lists are overwritten.
-fn begin_column(count: usize, times: &mut [Timestamp], lengths: &mut [i64]) -> Vec<u8> {
+pub(super) fn begin_column(count: usize, times: &mut [Timestamp], lengths: &mut [i64]) -> Vec<u8> {
     let (mut shared, mut data) = (Vec::new(), (count as u16).to_be_bytes().to_vec());
     put_uvarint(&mut shared, lengths.len() as u64);
     integers::encode(times, &mut shared);
@@ -159,17 +191,25 @@ fn read_aggregates(chunk: &Chunk) -> Option<Aggregates> {
     Some((times, columns))
 }
 
-fn pack_aggregates(chunk: &Chunk, (times, columns): &Aggregates) -> Result<Chunk, ChunkError> {
+fn pack_aggregates(chunk: &Chunk, (times, columns): &Aggregates, packing: Packing) -> Result<Chunk, ChunkError> {
     let count = columns[0].len();
     let mut data = begin_column(count, &mut times.clone(), &mut [count as i64]);
-    columns.iter().for_each(|values| floats::encode(values, &mut data));
-    let decoded = Column::parse(&data).and_then(Column::read_aggregates).ok_or(MISMATCH)?;
-    match decoded.0 == *times && decoded.1.iter().zip(columns).all(|(a, b)| same_bits(a, b)) {
-        true => Ok(Chunk {
-            encoding: ENCODING_AGGREGATE_COLUMN,
-            data: data.into(),
-            ..*chunk
-        }),
-        false => Err(MISMATCH),
-    }
+    let encoding = match packing {
+        Packing::Compatible => {
+            columns.iter().for_each(|values| floats::encode(values, &mut data));
+            ENCODING_AGGREGATE_COLUMN
+        }
+        Packing::Dense => {
+            aggregates::encode_dense(columns, &mut data);
+            ENCODING_DENSE_AGGREGATE_COLUMN
+        }
+    };
+    let column = Chunk {
+        encoding,
+        data: data.into(),
+        ..*chunk
+    };
+    let decoded = aggregates::read_all(&column).ok_or(MISMATCH)?;
+    let is_same = decoded.0 == *times && decoded.1.iter().zip(columns).all(|(a, b)| same_bits(a, b));
+    is_same.then_some(column).ok_or(MISMATCH)
 }

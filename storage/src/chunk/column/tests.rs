@@ -4,9 +4,14 @@ use crate::{
         aggregate::{Aggregate, RESOLUTION_1H, RESOLUTION_5M},
         downsampled, encode_floats, encode_samples,
         note::Note,
+        sample_count,
         windows::{first_raw_time, resolution_of},
     },
     downsample::downsample,
+};
+use model::{
+    histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, ResetHint, Span},
+    sample::HistogramSample,
 };
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
@@ -56,8 +61,69 @@ fn series() -> impl Strategy<Value = SampleBuffer> {
     })
 }
 
+/// Histograms whose buckets grow, with new buckets, resets, stale markers and gaps.
+fn histograms() -> impl Strategy<Value = SampleBuffer> {
+    let event = prop_oneof![400 => Just(0), 4 => Just(1), 1 => 2..5];
+    let steps = vec((vec(0..20u8, 12), 0..1000, event), 1..500);
+    (steps, any::<[bool; 3]>()).prop_map(|(steps, [integer, is_gauge, is_custom])| {
+        let (mut samples, mut buckets, mut at, mut sum) = (SampleBuffer::default(), vec![0.0; 4], 0, 0.0);
+        for (added, observed, event) in steps {
+            match event {
+                1 if buckets.len() < added.len() => buckets.push(0.0),
+                2 => buckets.fill(0.0),
+                3 => at += SLICE_MS / 3,
+                _ => {}
+            }
+            let unit = if integer { 1.0 } else { 0.1 };
+            buckets
+                .iter_mut()
+                .zip(added)
+                .for_each(|(count, added)| *count += f64::from(added) * unit);
+            (at, sum) = (at + 15_000, sum + f64::from(observed) / 7.0);
+            let (negative, positive) = buckets.split_at(if is_custom { 0 } else { 2 });
+            let spans = |buckets: &[f64]| {
+                Vec::from_iter((!buckets.is_empty()).then_some(Span {
+                    offset: 0,
+                    length: buckets.len() as u32,
+                }))
+            };
+            let histogram = Histogram {
+                integer,
+                schema: if is_custom { CUSTOM_BUCKETS_SCHEMA } else { 3 },
+                custom_values: Vec::from_iter((0..12).filter(|_| is_custom).map(f64::from)),
+                reset_hint: if is_gauge { ResetHint::Gauge } else { ResetHint::Unknown },
+                count: buckets.iter().sum(),
+                sum: if event == 4 {
+                    f64::from_bits(0x7ff0_0000_0000_0002)
+                } else {
+                    sum
+                },
+                positive_spans: spans(positive),
+                positive_buckets: positive.to_vec(),
+                negative_spans: spans(negative),
+                negative_buckets: negative.to_vec(),
+                ..Histogram::default()
+            };
+            samples.histograms.push(HistogramSample {
+                at,
+                start: 0,
+                histogram: histogram.into(),
+            });
+        }
+        samples
+    })
+}
+
+fn packings() -> impl Strategy<Value = Packing> {
+    prop::sample::select(vec![Packing::Compatible, Packing::Dense])
+}
+
 fn pack(chunks: &[Chunk]) -> Vec<Chunk> {
-    let columns = Packer::default().pack(chunks).unwrap();
+    pack_as(chunks, Packing::Dense)
+}
+
+fn pack_as(chunks: &[Chunk], packing: Packing) -> Vec<Chunk> {
+    let columns = Packer::new(packing).pack(chunks).unwrap();
     assert_eq!(expand_all(&columns, TimeRange::ALL).unwrap(), chunks);
     columns
 }
@@ -84,7 +150,7 @@ proptest! {
         let chunks = encode_samples(&samples);
         let (columns, windows) = (pack(&chunks), pack(&downsample(&chunks, RESOLUTION_5M).unwrap()));
         prop_assert!(columns.iter().all(|column| column.encoding == ENCODING_COLUMN));
-        prop_assert!(windows.iter().all(|column| column.encoding == ENCODING_AGGREGATE_COLUMN));
+        prop_assert!(windows.iter().all(is_aggregate_column));
         let [min, max] = ends.map(|end| samples.timestamps[end % samples.len()]);
         let [expected, found] = [chunks, columns].map(|chunks: Vec<Chunk>| {
             let mut out = SampleBuffer::default();
@@ -97,7 +163,7 @@ proptest! {
     }
 
     #[test]
-    fn each_aggregate_decodes_from_its_column_as_from_its_chunk(samples in series(), ends in any::<[usize; 2]>(), is_hourly: bool) {
+    fn each_aggregate_decodes_from_its_column_as_from_its_chunk(samples in series(), ends in any::<[usize; 2]>(), is_hourly: bool, packing in packings()) {
         let chunks = downsample(&encode_samples(&samples), if is_hourly { RESOLUTION_1H } else { RESOLUTION_5M }).unwrap();
         let [min, max] = ends.map(|end| samples.timestamps[end % samples.len()]);
         let read = |chunk: &Chunk| {
@@ -109,20 +175,57 @@ proptest! {
             let hourly = downsample(std::slice::from_ref(chunk), RESOLUTION_1H);
             (out.timestamps, bits, resolution_of(chunk), first_raw_time(chunk), hourly)
         };
-        for (column, chunk) in pack(&chunks).iter().zip(&chunks) {
+        for (column, chunk) in pack_as(&chunks, packing).iter().zip(&chunks) {
             prop_assert_eq!(read(column), read(chunk));
         }
     }
 
     #[test]
-    fn truncated_columns_are_errors_and_damaged_ones_never_panic(samples in series(), at in any::<usize>(), flip in any::<u8>()) {
+    fn truncated_columns_are_errors_and_damaged_ones_never_panic(samples in series(), at in any::<usize>(), flip in any::<u8>(), packing in packings()) {
         let chunks = encode_samples(&samples);
-        for column in [pack(&chunks), pack(&downsample(&chunks, RESOLUTION_5M).unwrap())].concat() {
+        for column in [pack(&chunks), pack_as(&downsample(&chunks, RESOLUTION_5M).unwrap(), packing)].concat() {
             let (mut data, at) = (column.data.to_vec(), at % column.data.len());
             let truncated = Chunk { data: column.data.slice(..at), ..column };
             prop_assert_eq!(expand_all(&[truncated], TimeRange::ALL), Err(MALFORMED));
             data[at] ^= flip;
             let _ = expand_all(&[Chunk { data: data.into(), ..column }], TimeRange::ALL);
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+    #[test]
+    fn histogram_columns_read_as_their_chunks_and_damaged_ones_never_panic(samples in histograms(), picks in any::<[usize; 4]>()) {
+        let raw = encode_samples(&samples);
+        let windows = downsample(&raw, RESOLUTION_5M).unwrap();
+        let [min, max] = [0, 1].map(|end| samples.histograms[picks[end] % samples.len()].at);
+        let read = |chunks: &[Chunk]| {
+            let mut out = SampleBuffer::default();
+            for chunk in chunks.iter().filter(|chunk| !downsampled::is_downsampled(chunk)) {
+                crate::chunk::decode(chunk.encoding, &chunk.data, TimeRange::new(min, max), &mut out)?;
+            }
+            for chunk in chunks.iter().filter(|chunk| downsampled::is_downsampled(chunk)) {
+                for part in Aggregate::ALL {
+                    downsampled::read(chunk, part, TimeRange::new(min, max), &mut out)?;
+                }
+            }
+            Ok::<_, ChunkError>(format!("{out:?}"))
+        };
+        for chunks in [raw, windows] {
+            let columns = pack(&chunks);
+            prop_assert_eq!(&pack_as(&chunks, Packing::Compatible), &chunks);
+            prop_assert_eq!(read(&columns).unwrap(), read(&chunks).unwrap());
+            prop_assert_eq!(downsample(&columns, RESOLUTION_1H), downsample(&chunks, RESOLUTION_1H));
+            let count = |chunks: &[Chunk]| chunks.iter().map(|chunk| sample_count(chunk.encoding, &chunk.data).unwrap()).sum::<u16>();
+            prop_assert_eq!(count(&columns), count(&chunks));
+            prop_assert!(samples.len() < 400 || columns.iter().any(is_column));
+            for column in columns.into_iter().filter(is_column) {
+                let mut data = column.data.to_vec();
+                data[picks[2] % column.data.len()] ^= picks[3] as u8;
+                let _ = expand_all(&[Chunk { data: data.into(), ..column }], TimeRange::ALL);
+            }
         }
     }
 }

@@ -35,7 +35,7 @@ fn sharded_world() -> World {
         world.settings.block_format,
         world.settings.shard_series,
         world.settings.downsample,
-    ) = (Columnar, 1, false);
+    ) = (Some(Columnar), 1, false);
     world.upload(
         0,
         "receive tenant_id=t",
@@ -55,7 +55,7 @@ fn finished_ranges_are_converted_at_every_resolution_without_downsampling_again(
     world.clock.set(483 * HOUR);
     world.compact();
     let before = (world.query("t"), world.sizes());
-    world.settings.block_format = Columnar;
+    world.settings.block_format = Some(Columnar);
     let report = world.compact();
     assert_eq!((report.converted, report.downsampled, report.deleted), (3, 0, 3));
     assert_eq!(

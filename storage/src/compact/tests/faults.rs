@@ -57,7 +57,7 @@ impl Scenario {
         (
             scenario.world.settings.block_format,
             scenario.world.settings.shard_series,
-        ) = (BlockFormat::Columnar, 1);
+        ) = (Some(BlockFormat::Columnar), 1);
         scenario
     }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 fn compacted(format: BlockFormat) -> World {
     let mut world = World::new();
-    world.settings.block_format = format;
+    world.settings.block_format = Some(format);
     world.upload_copy(0, 12);
     world.compact();
     world

@@ -8,7 +8,7 @@ use crate::{
         site::{AGE_HOURS, OPERATOR_TOKEN, Site, TENANT, bearer, put},
     },
     long_term::aged::{
-        bucket::fill_remote,
+        bucket::hand_over,
         graphs::{Graph, check_deletions},
         rules,
         samples::{Age, HOUR, MINUTE, Past},
@@ -29,7 +29,7 @@ pub(super) fn age_bucket(plan: &Plan, bucket: &Bucket) -> Result<Past> {
         members: ring_size(),
     };
     let past = Past::new(age, TENANT, now_ms() - (AGE_HOURS + 1) * HOUR);
-    fill_remote(&bucket.document, &past)?;
+    hand_over(&bucket.document, &past)?;
     Ok(past)
 }
 

@@ -1,5 +1,5 @@
-//! The deployment, set up as in `docs/deploy/ring.md`: members in three zones with TLS, tokens, limits and rules, a
-//! compactor and the proxy.
+//! The deployment, set up as in `docs/deploy/ring.md`: members in three zones with TLS, tokens, limits and rules, and
+//! the proxy.
 
 use crate::{
     cluster::{
@@ -114,11 +114,10 @@ pub(super) struct Site {
     /// All members, also those that run only while the ring is scaled up.
     pub(super) nodes: Vec<Node>,
     pub(super) proxy: Proxy,
-    compactor: Server,
 }
 
 impl Site {
-    /// Writes the configuration, and starts the proxy and the compactor.
+    /// Writes the configuration, and starts the proxy.
     pub(super) fn new(plan: &Plan, dir: &Path, bucket: &Bucket) -> Result<Self> {
         issue_certificates(dir)?;
         fs::create_dir_all(dir.join("rules").join(TENANT))?;
@@ -143,7 +142,6 @@ impl Site {
         for (member, zone) in members.iter_mut().zip(["a", "b", "c"].iter().cycle()) {
             member.arguments.extend([
                 format!("--cluster.join={join}"),
-                format!("--cluster.replication-factor={COPIES}"),
                 format!("--cluster.zone={zone}"),
                 format!("--memory.limit={MEMORY_MIB}MiB"),
                 format!("--limits.file={shown}/limits.yml"),
@@ -153,6 +151,9 @@ impl Site {
                 format!("--eval-interval={interval}s"),
                 format!("--rule-query-offset={interval}s"),
                 format!("--store.sync-interval={sync}s"),
+                format!("--wait-interval={sync}s"),
+                "--consistency-delay=0s".to_owned(),
+                RETENTION.to_owned(),
                 "--query.replica-label=replica".to_owned(),
                 "--web.enable-admin-api".to_owned(),
             ]);
@@ -163,16 +164,10 @@ impl Site {
             launch,
             server: None,
         };
-        let compactor = launch("compactor".to_owned(), "compact")?
-            .with("--wait")
-            .with(&format!("--wait-interval={sync}s"))
-            .with("--consistency-delay=0s")
-            .with(RETENTION);
         let site = Self {
             dir: dir.to_owned(),
             nodes: members.into_iter().map(node).collect(),
             proxy,
-            compactor: compactor.start()?,
         };
         site.accept_agents(&AGENT_TOKENS[..1])?;
         Ok(site)
@@ -200,7 +195,7 @@ impl Site {
     }
 
     pub(super) fn servers(&self) -> impl Iterator<Item = &Server> {
-        self.members().chain([&self.compactor, &self.proxy.server])
+        self.members().chain([&self.proxy.server])
     }
 
     /// Starts members together, and waits until they are ready and the proxy uses them.
@@ -246,7 +241,7 @@ impl Site {
             .current_dir(&self.dir))
     }
 
-    /// Fails unless the rules still write their output and the compactor has merged blocks.
+    /// Fails unless the rules still write their output and the members compact the bucket.
     pub(super) fn check_background_work(&self) -> Result<()> {
         let (mut api, since) = (strict_api(&self.proxy.plain), now_ms() / 1000 - 60);
         for name in ["verb:requests:rate1m", "job:up", "instance:cpu:rate1m", "ALERTS"] {
@@ -256,9 +251,15 @@ impl Site {
                 Ok(())
             })?;
         }
-        until("the compactor has merged blocks", || {
-            let written = Metrics::of(&self.compactor)?.sum("narthex_compact_written_bytes_total")?;
-            ensure!(written > 0.0, "{}", self.compactor.log_tail());
+        until("the members compact", || {
+            for member in self.members() {
+                let idle = Metrics::of(member)?.sum("narthex_compact_standing_down")?;
+                ensure!(idle == 0.0, "{}", member.log_tail());
+            }
+            let blocks = run(Command::new(narthex_binary()?)
+                .args("tools bucket ls --objstore.config-file=bucket.yml --output=json".split(' '))
+                .current_dir(&self.dir))?;
+            ensure!(blocks.contains("columnar"), "no block is columnar");
             Ok(())
         })
     }

@@ -157,3 +157,13 @@ pub(crate) fn fill_remote(document: &str, past: &Past) -> Result<()> {
         Ok(copied.await?)
     })
 }
+
+/// Like [`fill_remote`], for a history that Narthex has founded and compacted by default, and that a new ring takes over.
+pub(crate) fn hand_over(document: &str, past: &Past) -> Result<()> {
+    let dir = scratch()?;
+    let site = Site::new(dir.path(), "aged")?;
+    std::fs::write(site.bucket.join(storage::bucket::OWNER_FILE), r#"{"ids": [1]}"#)?;
+    fill(&site, past)?;
+    site.run("tools bucket replicate", &[&format!("--objstore-to.config={document}")])
+        .map(drop)
+}

@@ -89,7 +89,7 @@ impl Defaults {
         Ok(Self {
             algorithm: algorithm
                 .with_context(|| format!("invalid --ring.algorithm {name:?}: use hashmod or ketama"))?,
-            copies: settings.cluster_replication_factor as usize,
+            copies: settings.replication_factor() as usize,
         })
     }
 }

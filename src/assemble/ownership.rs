@@ -1,0 +1,143 @@
+//! Whether this node's installation owns its bucket, and so compacts it by default.
+//!
+//! The founder records the ID of its data directory, and then adds those of its ring and members. A node that knows any
+//! recorded ID belongs to the owner and adds its own, so ownership outlasts every single member.
+
+use super::{Build, local::Local};
+use crate::{env::spawn, ops::agreement::has_explicit_compactor};
+use membership::Membership;
+use model::{env::within, time::Timestamp};
+use object_store::ObjectStore;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use storage::{
+    block::BlockFormat,
+    bucket::{BucketError, Ownership, may_delete_blocks},
+    compact::StandDown,
+    gateway::Gateway,
+};
+use tokio::sync::watch;
+
+/// The pause between two reads of the records. It doubles, and starts anew when the ring changes.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// What a node knows about the users of its bucket.
+pub(super) struct Tenure {
+    /// The bucket without its metrics, in which the refusal of a probe would count as a failure.
+    store: Arc<dyn ObjectStore>,
+    /// The ID under which the data directory founds a bucket, if it may.
+    founder: Option<u64>,
+    is_owner: watch::Sender<bool>,
+    is_read_by_thanos: AtomicBool,
+    has_deleted: AtomicBool,
+}
+
+impl Tenure {
+    pub(super) fn new(store: Arc<dyn ObjectStore>, founder: Option<u64>) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            founder,
+            is_owner: watch::Sender::new(false),
+            is_read_by_thanos: false.into(),
+            has_deleted: false.into(),
+        })
+    }
+
+    pub(super) fn is_read_by_thanos(&self) -> bool {
+        self.is_read_by_thanos.load(Ordering::Relaxed)
+    }
+
+    /// Waits until this node belongs to the owner.
+    pub(super) async fn gained(&self) {
+        let _ = self.is_owner.subscribe().wait_for(|is_owner| *is_owner).await;
+    }
+
+    /// Returns why a default compactor must not make a pass now.
+    pub(super) async fn obstacle(&self, now: Timestamp) -> anyhow::Result<Option<StandDown>> {
+        if !*self.is_owner.borrow() {
+            return Ok(Some(StandDown::NotOwner));
+        }
+        if has_explicit_compactor(&*self.store, now).await? {
+            return Ok(Some(StandDown::ExplicitCompactor));
+        }
+        // A versioned bucket records every deletion, so one that succeeded is not repeated.
+        let may_delete = self.has_deleted.load(Ordering::Relaxed) || may_delete_blocks(&*self.store).await?;
+        self.has_deleted.store(may_delete, Ordering::Relaxed);
+        Ok((!may_delete).then_some(StandDown::NoDeletion))
+    }
+
+    /// Reads the records, and brings them up to date.
+    async fn refresh(&self, member: &Membership, gateway: &Gateway, duty: Duty) -> Result<(), BucketError> {
+        let store = &*self.store;
+        let mut ownership = Ownership::read(store).await?;
+        if let (None, Some(id)) = (&ownership.owner, self.founder) {
+            Ownership::found(store, [id].into()).await?;
+            ownership = Ownership::read(store).await?;
+        }
+        self.is_read_by_thanos
+            .store(ownership.is_read_by_thanos, Ordering::Relaxed);
+        let own = member.installation_ids();
+        let known = BTreeSet::from_iter(own.iter().copied().chain(member.disk_ids()).chain(self.founder));
+        let is_ours =
+            |ids: &&BTreeSet<u64>| !ids.is_disjoint(&known) || (ids.is_empty() && duty.may_own && !known.is_empty());
+        let recorded = ownership.owner.as_ref().filter(is_ours);
+        let is_for_thanos = (recorded.is_some() && duty.format == Some(BlockFormat::Thanos))
+            || (duty.may_own && !ownership.is_read_by_thanos && gateway.formats().is_written_by_thanos);
+        if is_for_thanos && !ownership.is_read_by_thanos {
+            Ownership::add_thanos(store).await?;
+        }
+        // A bucket that has just been claimed is owned only once no other claim has replaced this one.
+        self.is_owner.send_replace(recorded.is_some_and(|ids| !ids.is_empty()));
+        match recorded.is_some_and(|ids| ids.is_empty() || !own.is_subset(ids)) {
+            true => Ownership::set_owner(store, known).await,
+            false => Ok(()),
+        }
+    }
+}
+
+/// The settings that decide what a node records.
+#[derive(Clone, Copy)]
+struct Duty {
+    may_own: bool,
+    format: Option<BlockFormat>,
+}
+
+impl Build<'_> {
+    /// Keeps the bucket's records of its users up to date.
+    pub(super) fn follow_ownership(&self, local: &Local, membership: Option<&Arc<Membership>>) {
+        let (Some(tenure), Some(gateway), Some(member)) =
+            (local.tenure.clone(), local.gateway.clone(), membership.cloned())
+        else {
+            return;
+        };
+        let duty = Duty {
+            may_own: self.settings.may_found_bucket(self.role),
+            format: self.settings.block_format(),
+        };
+        let (clock, pause_max) = (
+            self.env.clock.clone(),
+            PAUSE_MAX.min(self.settings.compact.wait_interval),
+        );
+        spawn(&self.env, "ownership", &self.stop, async move {
+            let (mut changes, mut pause) = (member.changes(), FIRST_PAUSE);
+            loop {
+                // Other health conditions report a bucket that fails.
+                if let Err(error) = tenure.refresh(&member, &gateway, duty).await {
+                    tracing::debug!(%error, "cannot update the record of the bucket's owner");
+                }
+                clock.sleep(FIRST_PAUSE.min(pause_max)).await;
+                pause = match within(&*clock, pause.saturating_sub(FIRST_PAUSE), changes.changed()).await {
+                    Some(_) => FIRST_PAUSE,
+                    None => pause_max.min(2 * pause),
+                };
+            }
+        });
+    }
+}
