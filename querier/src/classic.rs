@@ -1,7 +1,8 @@
 //! Serves selectors of classic histograms, such as `x_bucket`, also from the native histograms `x` with custom buckets.
 //!
 //! The conversion lies below deduplication and the choice of an aggregate. A histogram that has changed its form is
-//! therefore one series from there on, on each HA replica and at each resolution.
+//! therefore one series from there on, on each HA replica and at each resolution. Every bound gets one spelling, whatever
+//! the selector's range holds, so that selectors, cached results and rule evaluations agree on it.
 
 mod convert;
 
@@ -19,7 +20,7 @@ use model::{
     },
 };
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::Arc,
 };
 
@@ -55,7 +56,22 @@ fn native_selector(matchers: &[Matcher]) -> Option<(Vec<Matcher>, Converter)> {
     Some((others.cloned().chain(own).collect(), Converter { name, part, bounds }))
 }
 
+/// Removes the matchers on the bound, which the converter applies.
+fn without_bounds(matchers: &[Matcher]) -> Vec<Matcher> {
+    Vec::from_iter(matchers.iter().filter(|matcher| &*matcher.name != BUCKET_LABEL).cloned())
+}
+
 impl AsClassic {
+    /// Whether the stored classic series of a selector need no change.
+    async fn is_spelled(&self, request: &SelectRequest, converter: &Converter) -> SelectResult<bool> {
+        if converter.part != Part::Bucket {
+            return Ok(true);
+        }
+        let matchers = without_bounds(&request.matchers);
+        let bounds = self.inner.label_values(BUCKET_LABEL.to_owned(), matchers, request.needed(), 0).await?;
+        Ok(bounds.items.iter().all(|bound| converter.keeps(bound)))
+    }
+
     async fn offload<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> SelectResult<T> + Send + 'static,
@@ -96,22 +112,24 @@ impl Layer for AsClassic {
             }
         }
         let mut warnings = set.warnings();
-        if successors.is_empty() {
+        if successors.is_empty() && self.is_spelled(&request, &converter).await? {
             return Ok(Warned(warnings).around(self.inner.select(request).await?));
         }
         (self.on_use)(&matchers);
+        whole.matchers = without_bounds(&whole.matchers);
         set = self.inner.select(whole).await?;
-        let mut all = BTreeMap::<Labels, Box<dyn Samples>>::new();
+        let (mut forms, mut all) = (Vec::new(), BTreeMap::<Labels, Box<dyn Samples>>::new());
         while let Some(batch) = set.next().await {
-            for series in batch? {
+            for mut series in batch? {
+                let Some(bound) = converter.respell(series.labels.get(BUCKET_LABEL).unwrap_or_default()) else {
+                    continue;
+                };
+                series.labels = series.labels.with(BUCKET_LABEL, &bound);
                 hold.grow(bytes(&series))?;
-                all.insert(series.labels, series.samples);
+                forms.push(series);
             }
         }
-        let bounds = all.keys().filter_map(|labels| labels.get(BUCKET_LABEL));
-        let bounds = BTreeSet::from_iter(bounds.map(str::to_owned));
-        for Series { labels, mut samples } in successors {
-            let labels = converter.respell(labels, &all, &bounds);
+        for Series { labels, mut samples } in forms.into_iter().chain(successors) {
             if let Some(stored) = all.remove(&labels) {
                 samples = self.offload(move || convert::join(&*stored, &*samples, range)).await?;
             }
@@ -124,11 +142,11 @@ impl Layer for AsClassic {
 
     /// Other processes know nothing of the conversion, so they get the work only if there is nothing to convert.
     async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
-        if let Some((matchers, _)) = native_selector(&request.matchers) {
+        if let Some((matchers, converter)) = native_selector(&request.matchers) {
             let names = self
                 .inner
                 .label_values(METRIC_NAME.to_owned(), matchers, request.needed(), 1);
-            if names.await? != LabelList::default() {
+            if names.await? != LabelList::default() || !self.is_spelled(request, &converter).await? {
                 return Ok(None);
             }
         }

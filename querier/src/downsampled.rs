@@ -8,7 +8,7 @@ mod point;
 mod estimate;
 mod narrow;
 
-pub(crate) use estimate::{needs_raw, needs_spread, reads_bits, shows_peaks_of_newest, tolerates_averages};
+pub(crate) use estimate::{needs_raw, needs_spread, shows_peaks_of_newest, tolerates_averages};
 
 use estimate::Method;
 use model::{

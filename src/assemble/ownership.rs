@@ -36,6 +36,8 @@ pub(super) struct Tenure {
     founder: Option<u64>,
     is_owner: watch::Sender<bool>,
     is_read_by_thanos: AtomicBool,
+    /// Whether the bucket was found to be in use, without an owner.
+    is_occupied: AtomicBool,
     has_deleted: AtomicBool,
 }
 
@@ -46,6 +48,7 @@ impl Tenure {
             founder,
             is_owner: watch::Sender::new(false),
             is_read_by_thanos: false.into(),
+            is_occupied: false.into(),
             has_deleted: false.into(),
         })
     }
@@ -77,9 +80,10 @@ impl Tenure {
     async fn refresh(&self, member: &Membership, gateway: &Gateway, duty: Duty) -> Result<(), BucketError> {
         let store = &*self.store;
         let mut ownership = Ownership::read(store).await?;
-        if let (None, Some(id)) = (&ownership.owner, self.founder) {
+        if let (None, Some(id), false) = (&ownership.owner, self.founder, self.is_occupied.load(Ordering::Relaxed)) {
             Ownership::found(store, [id].into()).await?;
             ownership = Ownership::read(store).await?;
+            self.is_occupied.store(ownership.owner.is_none(), Ordering::Relaxed);
         }
         self.is_read_by_thanos
             .store(ownership.is_read_by_thanos, Ordering::Relaxed);

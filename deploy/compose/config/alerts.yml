@@ -210,6 +210,16 @@ groups:
         for: 2h
         labels: {severity: warning}
         annotations: {summary: "No compactor works on the bucket", runbook: "docs/runbook.md#narthexnocompactor"}
+      - alert: NarthexRetentionNotApplied
+        expr: narthex_retention_unapplied == 1
+        for: 2h
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has a retention that no compactor applies", runbook: "docs/runbook.md#narthexretentionnotapplied"}
+      - alert: NarthexRingKeepsOneCopy
+        expr: max by (job) (narthex_ring_single_copy_by_default) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "The ring has three or more members, but keeps only one copy of each series", runbook: "docs/runbook.md#narthexringkeepsonecopy"}
       - alert: NarthexCompactionBlocked
         expr: narthex_compact_blocks_blocked > 0
         for: 1h

@@ -178,6 +178,8 @@ pub struct Hints {
     pub by: bool,
     /// Whether the series are buckets for a quantile or a fraction, which is wrong if one of them is missing.
     pub needs_all_buckets: bool,
+    /// Whether the samples reach a bitwise operator, to which an estimate is as wrong as any other value.
+    pub needs_all_bits: bool,
     /// Whether only the newest sample of each series is needed. A source whose choice of a sample depends on
     /// neighbouring samples, such as deduplication, must not pass this hint on to its own sources.
     pub newest_only: bool,

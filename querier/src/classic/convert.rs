@@ -2,7 +2,7 @@
 
 use model::{
     histogram::Histogram,
-    label::{Labels, METRIC_NAME},
+    label::METRIC_NAME,
     matcher::{MatchOp, Matcher},
     quota::Hold,
     sample::{STALE_NAN, SampleBuffer, is_stale},
@@ -10,7 +10,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use promql::format::float_label;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use storage::chunk::{
     ChunkError, ChunkSamples,
     aggregate::{self, Aggregate, ENCODING_AGGREGATE},
@@ -121,11 +121,7 @@ impl Converter {
         let named = native.labels.with(METRIC_NAME, &self.name);
         let series = chunks.into_iter().filter_map(|(bound, chunks)| {
             let texts = bound.map(f64::from_bits).map(spellings).unwrap_or_default();
-            let accepts = |matcher: &Matcher| match matcher.op {
-                MatchOp::Equal | MatchOp::Regex => texts.iter().any(|text| matcher.matches(text)),
-                MatchOp::NotEqual | MatchOp::NotRegex => texts.iter().all(|text| matcher.matches(text)),
-            };
-            self.bounds.iter().all(accepts).then(|| Series {
+            self.accepts(&texts).then(|| Series {
                 labels: named.with(BUCKET_LABEL, &texts[0]),
                 samples: samples_of(chunks),
             })
@@ -133,27 +129,25 @@ impl Converter {
         Ok(series.collect())
     }
 
-    /// Spells the bound of a converted series as its stored predecessor does, or else as other stored series or the
-    /// selector do. `stored_bounds` has the bounds of all `stored` series.
-    pub(super) fn respell<T>(
-        &self,
-        labels: Labels,
-        stored: &BTreeMap<Labels, T>,
-        stored_bounds: &BTreeSet<String>,
-    ) -> Labels {
-        let Some(Ok(bound)) = labels.get(BUCKET_LABEL).map(str::parse) else {
-            return labels;
-        };
-        let rank = |text: &String| {
-            let is_selected = self.bounds.iter().all(|matcher| matcher.matches(text));
-            let continues = stored.contains_key(&labels.with(BUCKET_LABEL, text));
-            (continues, stored_bounds.contains(text), is_selected)
-        };
-        let [usual, plain] = spellings(bound);
-        match rank(&plain) > rank(&usual) {
-            true => labels.with(BUCKET_LABEL, &plain),
-            false => labels,
-        }
+    /// Whether the selector matches a bound with these spellings.
+    fn accepts(&self, texts: &[String]) -> bool {
+        self.bounds.iter().all(|matcher| match matcher.op {
+            MatchOp::Equal | MatchOp::Regex => texts.iter().any(|text| matcher.matches(text)),
+            MatchOp::NotEqual | MatchOp::NotRegex => texts.iter().all(|text| matcher.matches(text)),
+        })
+    }
+
+    /// Returns the usual spelling of a `stored` bound, or `None` if the selector does not match the bound.
+    pub(super) fn respell(&self, stored: &str) -> Option<String> {
+        let bound = stored.parse().ok().filter(|bound: &f64| self.part == Part::Bucket && bound.is_finite());
+        let mut texts = Vec::from_iter(bound.into_iter().flat_map(spellings).chain([stored.to_owned()]));
+        self.accepts(&texts).then(|| texts.swap_remove(0))
+    }
+
+    /// Whether [`Self::respell`] treats a `stored` bound as a plain selector does.
+    pub(super) fn keeps(&self, stored: &str) -> bool {
+        let is_matched = self.bounds.iter().all(|matcher| matcher.matches(stored));
+        self.respell(stored).as_deref() == is_matched.then_some(stored)
     }
 
     /// Converts raw samples. `live` has the time of the newest sample of each series that has not ended. A series

@@ -30,8 +30,6 @@ pub(crate) struct Downsampling {
     lookback_ms: i64,
     /// Whether the query's result may depend on start timestamps.
     uses_starts: bool,
-    /// Whether the query applies a bitwise operator to samples. Other processes then send their downsampled series.
-    reads_bits: bool,
     /// The coarsest resolution that was read in place of the preferred one; 0 if there was none.
     fallback_ms: AtomicI64,
     /// Whether a function's result from such data is only a rough estimate.
@@ -52,12 +50,11 @@ impl Downsampling {
         words.any(|word| START_FUNCTIONS.contains(&word))
     }
 
-    pub(crate) fn new(resolution: Resolution, lookback_ms: i64, uses_starts: bool, reads_bits: bool) -> Arc<Self> {
+    pub(crate) fn new(resolution: Resolution, lookback_ms: i64, uses_starts: bool) -> Arc<Self> {
         Arc::new(Self {
             resolution,
             lookback_ms,
             uses_starts,
-            reads_bits,
             fallback_ms: AtomicI64::new(0),
             is_rough: AtomicBool::new(false),
             flaws: Flaws::default(),
@@ -143,7 +140,8 @@ impl Downsampling {
             Projection::Count | Projection::Sum | Projection::Average
         );
         let needs_starts = self.uses_starts && START_FUNCTIONS.contains(&hints.function.as_str());
-        let (function, needs_bits) = (hints.function.clone(), self.reads_bits && hints.range_ms == 0);
+        let is_extreme = hints.range_ms > 0 && matches!(hints.function.as_str(), "min_over_time" | "max_over_time");
+        let (function, needs_bits) = (hints.function.clone(), hints.needs_all_bits && !is_extreme);
         // A nonzero lead identifies a subquery: its range is open on the left, so its first step is always later than
         // the start of that range.
         let subquery_resolution = (hints.lead_ms > 0).then(|| Resolution::coarsest_for(hints).unwrap_or(0));
@@ -182,7 +180,7 @@ impl Downsampling {
 impl Estimates for Downsampling {
     fn settings(&self) -> Bytes {
         let mut message = Downsampled::default();
-        (message.lookback_ms, message.uses_starts) = ((!self.reads_bits).then_some(self.lookback_ms), self.uses_starts);
+        (message.lookback_ms, message.uses_starts) = (Some(self.lookback_ms), self.uses_starts);
         encode(&message)
     }
 

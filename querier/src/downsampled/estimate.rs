@@ -74,12 +74,12 @@ pub(crate) fn needs_raw(expr: &Expr) -> bool {
         || subquery_needs(expr, |inner| matches!(inner, Expr::Vector(_)) || reads_newest(inner))
 }
 
-/// Whether an operand of a bitwise operator in `expr` has an instant selector.
-pub(crate) fn reads_bits(expr: &Expr) -> bool {
+/// Whether an operand of a bitwise operator in `expr` has a selector.
+fn reads_bits(expr: &Expr) -> bool {
     let mut is_found = false;
     expr.walk(&mut |node| {
         if !is_found && matches!(node, Expr::Binary(binary) if binary.op.is_bitwise()) {
-            node.walk(&mut |inner| is_found |= matches!(inner, Expr::Vector(_)));
+            node.walk(&mut |inner| is_found |= matches!(inner, Expr::Vector(_) | Expr::Matrix(_)));
         }
     });
     is_found

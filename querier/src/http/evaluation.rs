@@ -10,7 +10,7 @@ use crate::{
     classic::AsClassic,
     cluster::{Members, Outcome, sites::SiteCheck, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
-    downsampled::{needs_raw, reads_bits},
+    downsampled::needs_raw,
     frontend::{Backend, CONFIRMING, Cut, Cutter, RangeQuery, Reach, Read, Versions},
     service::{
         Querier,
@@ -171,10 +171,7 @@ impl<'a> Evaluation<'a> {
 
     pub(super) async fn run(&self, times: Times) -> Result<Evaluated, EvaluateError> {
         let (querier, tenant) = (self.querier, &self.api_request.tenant);
-        let text = &self.query.text;
-        let may_be_bitwise = text.as_bytes().windows(3).any(|part| part.eq_ignore_ascii_case(b"bit"));
-        let reads_bits = may_be_bitwise && parse(querier, text).is_some_and(|expr| reads_bits(&expr));
-        let downsampling = Downsampling::new(self.resolution, self.lookback_ms, self.needs_starts, reads_bits);
+        let downsampling = Downsampling::new(self.resolution, self.lookback_ms, self.needs_starts);
         let limits = &self.api_request.limits.metered();
         let sites = self.has_site_labels.then(|| {
             let select = |site| self.api_request.visible(Arc::new(site), self.resolution);

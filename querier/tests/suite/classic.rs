@@ -109,7 +109,7 @@ async fn results_equal_those_of_classic_series_before_during_and_after_the_chang
 }
 
 #[tokio::test]
-async fn bounds_without_a_decimal_point_continue_across_the_change() {
+async fn bounds_without_a_decimal_point_have_one_spelling_in_every_range() {
     let plain = |minutes| {
         let mut memory = classic(Memory::new(), &[], minutes);
         let respell = |(labels, samples): (Labels, _)| {
@@ -119,16 +119,22 @@ async fn bounds_without_a_decimal_point_continue_across_the_change() {
         memory.series = memory.series.into_iter().map(respell).collect();
         memory
     };
-    let (expected, found) = (api(plain(0..60), false), api(native(plain(0..30), &[], 30..60), true));
-    for (query, start) in [
-        ("rate(took_bucket[5m])", 0),
-        (r#"took_bucket{le!="2"}"#, 0),
-        (r#"took_bucket{le="2"}"#, 0),
-        (r#"took_bucket{le="2"}"#, 50),
-    ] {
-        let all = graph(&expected, query, [start, 59, 1]).await;
-        assert!(all[0]["values"][9].is_array(), "{query}");
-        assert_eq!(graph(&found, query, [start, 59, 1]).await, all, "{query}");
+    let expected = api(classic(Memory::new(), &[], 0..60), false);
+    for source in [native(plain(0..30), &[], 30..60), plain(0..60), classic(Memory::new(), &[], 0..60)] {
+        let found = api(source, true);
+        for (query, start) in [
+            ("rate(took_bucket[5m])", 0),
+            ("rate(took_bucket[5m])", 50),
+            ("took_bucket - took_bucket offset 30m", 40),
+            (r#"took_bucket{le!="2"}"#, 0),
+            (r#"sum by (le) (took_bucket{le="2"})"#, 0),
+            (r#"took_bucket{le="2.0"}"#, 0),
+            (r#"took_bucket{le="2"}"#, 50),
+        ] {
+            let all = graph(&expected, &query.replace(r#""2""#, r#""2.0""#), [start, 59, 1]).await;
+            assert!(all[0]["values"][9].is_array(), "{query}");
+            assert_eq!(graph(&found, query, [start, 59, 1]).await, all, "{query}");
+        }
     }
 }
 

@@ -291,6 +291,10 @@ async fn bitwise_operators_do_not_read_averages() {
     for (query, status) in [
         ("gauge offset 2d bitand 2", 422),
         ("1 BITOR sum(gauge offset 2d)", 422),
+        ("last_over_time(gauge[5m] offset 2d) bitand 2", 422),
+        ("avg_over_time(gauge[96h]) bitand 2", 422),
+        ("sum_over_time(gauge[96h:1h]) bitand 2", 422),
+        ("gauge offset 2d and on () (gauge bitand 2)", 200),
         ("gauge bitand 2", 200),
         ("gauge offset 2d * (3 bitand 1)", 200),
         ("max_over_time(gauge[96h]) bitand 2", 200),

@@ -95,6 +95,7 @@ impl Context {
             lead_ms: self.hints.lead_ms,
             reading: self.hints.reading,
             needs_all_buckets: self.hints.needs_all_buckets,
+            needs_all_bits: self.hints.needs_all_bits,
             ..Hints::default()
         }
     }
@@ -479,6 +480,7 @@ impl Builder {
     fn binary(&mut self, binary: &ast::Binary, context: &Context) -> Result<(Kind, bool), QueryError> {
         let mut context = context.clone();
         context.hints = context.inherited();
+        context.hints.needs_all_bits |= binary.op.is_bitwise();
         if context.stats == Stats::CountAndSum {
             // Read whole histograms below a binary operator: an operand may count bucket changes, and annotations on
             // the result depend on both operands' bucket bounds.

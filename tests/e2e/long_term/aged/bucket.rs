@@ -11,15 +11,12 @@ use crate::{
     },
 };
 use anyhow::{Context, Result, ensure};
-use futures::TryStreamExt as _;
 use loadtest::harness::{
     api::seconds,
     clock::now_ms,
     http::{Client, form},
 };
 use model::{label::Labels, sample::SampleBuffer};
-use node::settings::bucket::open_document;
-use object_store::ObjectStoreExt as _;
 use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc};
 use storage::{
     block::{BlockInfo, BlockMeta, BlockWriter},
@@ -140,25 +137,8 @@ pub(crate) fn fill(site: &Site, past: &Past) -> Result<()> {
     check_blocks(site, past)
 }
 
-/// Like [`fill`], for a bucket of any type with the configuration `document`.
-pub(crate) fn fill_remote(document: &str, past: &Past) -> Result<()> {
-    let dir = scratch()?;
-    let site = Site::new(dir.path(), "aged")?;
-    fill(&site, past)?;
-    tokio::runtime::Runtime::new()?.block_on(async {
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let env = node::env::real(tokio::runtime::Handle::current());
-        let (from, to) = (open_document(&site.document, &env)?, open_document(document, &env)?);
-        let (from, to) = (&from.store, &to.store);
-        let copied = from.list(None).try_for_each_concurrent(32, |object| async move {
-            let bytes = from.get(&object.location).await?.bytes().await?;
-            to.put(&object.location, bytes.into()).await.map(drop)
-        });
-        Ok(copied.await?)
-    })
-}
-
-/// Like [`fill_remote`], for a history that Narthex has founded and compacted by default, and that a new ring takes over.
+/// Like [`fill`], for a bucket of any type with the configuration `document`. The history is compacted as in a bucket
+/// that Narthex has founded, and the first ring on it becomes its owner.
 pub(crate) fn hand_over(document: &str, past: &Past) -> Result<()> {
     let dir = scratch()?;
     let site = Site::new(dir.path(), "aged")?;

@@ -236,7 +236,7 @@ impl Served {
         };
         let downsampling = downsampled.lookback_ms;
         let downsampling =
-            downsampling.map(|lookback_ms| Downsampling::new(resolution, lookback_ms, downsampled.uses_starts, false));
+            downsampling.map(|lookback_ms| Downsampling::new(resolution, lookback_ms, downsampled.uses_starts));
         let (mut replicas, selector) = (None, (request.hints.clone(), request.range));
         if !replica_labels.is_empty() {
             let dedup = Dedup::named(&open.deduplication).ok_or_else(malformed)?;
