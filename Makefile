@@ -23,7 +23,7 @@ NEEDS_PROGRAMS := ^needs [a-z0-9_, -]+$$
 ignored = --tests --run-ignored only -E "$$(./loadtest/ignored-tests '$(1)')"
 
 .PHONY: help long check test test-peers test-release test-reference format structure clippy rustdoc lint-other nextest control-plane quick-tests rust-tests peer-tests release-tests debug-binary release-binary garage
-.PHONY: peers lint deny fix build ui cluster upgrade compose differential interop upstream docs dist package release chart bench compaction graphs rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring cores repair sim outages alerts rules-differential planted
+.PHONY: peers lint deny fix build ui cluster upgrade compose differential interop upstream docs dist package release chart bench compaction graphs formats rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring cores repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -78,11 +78,11 @@ rustdoc:
 	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --no-deps --features narthex-fuzz/server --locked
 
 lint-other: peers
-	ruff check --no-cache loadtest/manual loadtest/upstream.py
-	ruff format --no-cache --check loadtest/manual loadtest/upstream.py
+	ruff check --no-cache loadtest/manual loadtest/*.py
+	ruff format --no-cache --check loadtest/manual loadtest/*.py
 	actionlint .github/workflows/*.yml
 	grep -rlE --exclude-dir=node_modules --exclude-dir=test-results '^#!/.*(bash|/sh)$$' .ci deploy fuzz ingest loadtest proto querier receiver storage tests | xargs shellcheck
-	mypy --strict --cache-dir $(TARGET)/mypy loadtest/manual loadtest/upstream.py
+	mypy --strict --cache-dir $(TARGET)/mypy loadtest/manual loadtest/*.py
 	cd querier/ui && npm run check
 
 quick-tests: nextest
@@ -189,6 +189,9 @@ compaction: build ## CPU and memory of `narthex compact` beside Thanos's compact
 
 graphs: build ## CPU of 30-day and one-year graphs beside VictoriaMetrics (a newer one below NARTHEX_PEERS, or Debian's; minutes, 5 GB of disk; GRAPHS=--raw runs only the raw year and uneven samples)
 	$(CARGO) run --release -p loadtest --example graphs -- $(GRAPHS)
+
+formats: build ## columnar blocks beside Thanos's format: bytes, compaction, and queries from S3 at 30 ms (needs numpy; ten minutes)
+	NARTHEX_BIN=$(TARGET)/release/narthex ./loadtest/formats.py
 
 protocols: build ## CPU and memory of OTLP and text ingestion beside VictoriaMetrics (a newer one below NARTHEX_PEERS; minutes)
 	$(CARGO) run --release -p loadtest --example protocols

@@ -26,8 +26,8 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-import numpy as np
-from numpy.typing import NDArray
+import numpy as np  # type: ignore[import-not-found, unused-ignore]
+from numpy.typing import NDArray  # type: ignore[import-not-found, unused-ignore]
 
 NARTHEX = os.path.abspath(os.environ["NARTHEX_BIN"])
 FORMATS, LATENCY, ROUNDS = ("thanos", "columnar"), 0.03, 3
@@ -182,6 +182,10 @@ class Bucket(BaseHTTPRequestHandler):
     """A read-only S3 server, whose buckets are the subdirectories of the working directory."""
 
     protocol_version, disable_nagle_algorithm, sample_requests = "HTTP/1.1", True, list[str]()
+
+    def handle(self) -> None:
+        with contextlib.suppress(ConnectionError):
+            super().handle()
 
     def respond(self, status: int, body: bytes = b"", **headers: str) -> None:
         time.sleep(LATENCY)

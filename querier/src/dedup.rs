@@ -203,7 +203,9 @@ impl Layer for Read {
             return Ok(None);
         }
         let mut work = work.clone();
-        work.estimates = self.downsampling.clone().map(|downsampling| downsampling as _);
+        // Other processes do not learn of a bitwise operator, so they must send their downsampled series.
+        let estimates = self.downsampling.clone().filter(|_| !request.hints.needs_all_bits);
+        work.estimates = estimates.map(|downsampling| downsampling as _);
         if self.replica_labels.is_empty() {
             let set = self.inner.select_distributed(request, &work).await?;
             return set
