@@ -105,7 +105,9 @@ impl Merged {
         let (mut writer, mut from, mut hold) = (Writer::new(self.reading, MARGIN_MS, kept), span.min, None);
         let now = (self.reading == Reading::ExportedCounter).then_some(range.max);
         for end in self.piece_ends(span)? {
-            let needed = TimeRange::new(writer.last_time().unwrap_or(from), end);
+            // A third replica fills the gaps that the second has left, so the choice next to the piece matters too.
+            let piece = TimeRange::new(writer.last_time().unwrap_or(from), end);
+            let needed = piece.widened(MARGIN_MS / 2).intersect(span);
             let replicas = self.decode(needed, needed.widened(MARGIN_MS).intersect(around), &mut hold)?;
             writer.write(
                 &replicas,

@@ -77,7 +77,8 @@ proptest! {
     fn merging_in_pieces_changes_no_result(replicas in vec(scraper(), 2..4)) {
         for reading in [Reading::Values, Reading::Counter] {
             let [whole, pieces] = [120, 1].map(|chunk_samples| merged(&replicas, chunk_samples, reading, BLOCK));
-            prop_assert!(bits(&whole) == bits(&pieces), "{reading:?}");
+            let difference = bits(&whole).into_iter().zip(bits(&pieces)).find(|(one, other)| one != other);
+            prop_assert_eq!((difference, whole.len()), (None, pieces.len()), "{:?}", reading);
             prop_assert_eq!(whole.seams, pieces.seams);
         }
     }
