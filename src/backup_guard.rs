@@ -39,6 +39,7 @@ pub(crate) fn founding(store: Arc<dyn ObjectStore>, founder: Option<u64>) -> Arc
         store,
         founder,
         is_backup,
+        is_founded: Arc::default(),
     })
 }
 
@@ -47,25 +48,34 @@ struct Guarded {
     store: Arc<dyn ObjectStore>,
     founder: Option<u64>,
     is_backup: Arc<OnceCell<bool>>,
+    is_founded: Arc<OnceCell<()>>,
 }
 
 impl Guarded {
+    /// Founds an empty bucket before `path` makes it a used one. A failure must not stop an upload, so the next tries
+    /// again.
+    async fn found(&self, path: &Path) {
+        let is_data = !path.as_ref().starts_with("narthex-") || path.as_ref().starts_with("narthex-writers/");
+        if let Some(id) = self.founder.filter(|_| is_data)
+            && let Err(error) = (self.is_founded)
+                .get_or_try_init(|| Ownership::found(&*self.store, [id].into()))
+                .await
+        {
+            tracing::debug!(%error, "cannot found the bucket yet");
+        }
+    }
+
     async fn to_change(&self, path: &Path) -> Result<&dyn ObjectStore> {
         let find = async || match is_backup_bucket(&*self.store).await {
             // Without the permission to list, S3 denies access to a missing object.
             Err(Error::PermissionDenied { .. }) => Ok(false),
-            Ok(false) => {
-                if let Some(id) = self.founder
-                    && let Err(error) = Ownership::found(&*self.store, [id].into()).await
-                {
-                    tracing::debug!(%error, "cannot found the bucket yet");
-                }
-                Ok(false)
-            }
             found => found,
         };
         match self.is_backup.get_or_try_init(find).await? {
-            false => Ok(&*self.store),
+            false => {
+                self.found(path).await;
+                Ok(&*self.store)
+            }
             true => Err(Error::PermissionDenied {
                 path: path.to_string(),
                 source:

@@ -440,12 +440,13 @@ async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<
     let bucket = compact.pass.open_bucket(&env)?;
     let listener = listen(settings, settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
-    let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
+    let (front, web, withdraw) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
     banner::print(Role::Compact, settings, address, &web, &bucket.shown, &env);
     stop_on_signal(&env, (stop.clone(), settings.listeners.shutdown_delay), hangup, None)?;
     systemd::ready();
     server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
+    withdraw.await;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -98,7 +98,7 @@ impl Posted {
         let posted = Self {
             env: env.clone(),
             store: Arc::clone(store),
-            path: format!("{}/{name}.json", T::DIR).into(),
+            path: path_of::<T>(name),
             may_exist: Arc::new(AtomicBool::new(*holds.borrow())),
         };
         let (own, stop) = (posted.clone(), stop.clone());
@@ -164,6 +164,21 @@ impl Posted {
 pub(crate) async fn read<T: Notice>(store: &dyn ObjectStore, now: Timestamp) -> object_store::Result<Vec<T>> {
     let notices = read_dated::<T>(store, now).await?;
     Ok(Vec::from_iter(notices.into_iter().map(|(_, dated)| dated.notice)))
+}
+
+/// Like [`read`], without the notice of the process called `own`, which may be that of its previous run.
+pub(crate) async fn read_others<T: Notice>(
+    store: &dyn ObjectStore,
+    own: &str,
+    now: Timestamp,
+) -> object_store::Result<Vec<T>> {
+    let mut notices = read_dated::<T>(store, now).await?;
+    notices.retain(|(path, _)| *path != path_of::<T>(own));
+    Ok(Vec::from_iter(notices.into_iter().map(|(_, dated)| dated.notice)))
+}
+
+fn path_of<T: Notice>(name: &str) -> Path {
+    format!("{}/{name}.json", T::DIR).into()
 }
 
 /// Like [`read`], but confirms that the process behind each notice that `matters` has run in the last few minutes. To

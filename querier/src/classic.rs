@@ -19,10 +19,7 @@ use model::{
         Series, SeriesSet, SetLayer,
     },
 };
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Estimated memory of a series apart from its label text and chunks.
 const SERIES_BYTES: usize = 200;
@@ -58,7 +55,12 @@ fn native_selector(matchers: &[Matcher]) -> Option<(Vec<Matcher>, Converter)> {
 
 /// Removes the matchers on the bound, which the converter applies.
 fn without_bounds(matchers: &[Matcher]) -> Vec<Matcher> {
-    Vec::from_iter(matchers.iter().filter(|matcher| &*matcher.name != BUCKET_LABEL).cloned())
+    Vec::from_iter(
+        matchers
+            .iter()
+            .filter(|matcher| &*matcher.name != BUCKET_LABEL)
+            .cloned(),
+    )
 }
 
 impl AsClassic {
@@ -68,7 +70,10 @@ impl AsClassic {
             return Ok(true);
         }
         let matchers = without_bounds(&request.matchers);
-        let bounds = self.inner.label_values(BUCKET_LABEL.to_owned(), matchers, request.needed(), 0).await?;
+        let bounds = self
+            .inner
+            .label_values(BUCKET_LABEL.to_owned(), matchers, request.needed(), 0)
+            .await?;
         Ok(bounds.items.iter().all(|bound| converter.keeps(bound)))
     }
 

@@ -24,7 +24,7 @@ use prometheus_client::registry::Registry;
 use receiver::api::refusals::Refusals;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use storage::{
-    bucket::MeteredBucket,
+    bucket::{MeteredBucket, OWNER_FILE},
     compact::{Compactor, CompactorSettings, Report, StandDown},
 };
 use tokio::sync::watch;
@@ -94,7 +94,7 @@ impl Build<'_> {
         ));
         let runner = Runner {
             compactor: Compactor::new(self.env.clone(), Arc::clone(store), settings, &mut self.registry),
-            tenure,
+            tenure: tenure.map(|tenure| (tenure, agreement::notice_name(self.role, self.settings, &self.env))),
             is_active,
             given: self.settings.given.clone(),
             interval: self.settings.compact.wait_interval,
@@ -106,14 +106,15 @@ impl Build<'_> {
     }
 }
 
-/// Starts a compactor that runs until `stop`, and returns what its HTTP listener serves.
+/// Starts a compactor that runs until `stop`, and returns what its HTTP listener serves. The future withdraws its
+/// notices, so that default compactors take over at once.
 pub fn assemble_compactor(
     settings: &Settings,
     store: Arc<dyn ObjectStore>,
     address: SocketAddr,
     env: &Env,
     stop: &CancellationToken,
-) -> anyhow::Result<(Front, Arc<Web>)> {
+) -> anyhow::Result<(Front, Arc<Web>, impl Future<Output = ()> + use<>)> {
     let mut registry = Registry::default();
     metrics::register_process(&mut registry, env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
@@ -122,13 +123,13 @@ pub fn assemble_compactor(
     web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(unless_backup(store), env.clock.clone(), &mut registry);
     let compactor = settings.compactor(env)?;
-    announce_retention(&compactor, &store, notices::always(), env, stop);
+    let retention = announce_retention(&compactor, &store, notices::always(), env, stop);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
     let peers = Peers {
         bucket: Some(store.clone()),
         ..Peers::default()
     };
-    agreement::start(
+    let presence = agreement::start(
         Role::Compact,
         settings,
         (peers, notices::always()),
@@ -163,7 +164,12 @@ pub fn assemble_compactor(
         env: env.clone(),
     };
     spawn(env, "compactor", stop, runner.run(Duration::ZERO));
-    Ok((front, web))
+    let withdraw = async move {
+        for notice in presence.into_iter().chain([retention]) {
+            notice.withdraw().await;
+        }
+    };
+    Ok((front, web, withdraw))
 }
 
 /// Returns the routes for `/`, the health probes and `/metrics` of a process that is ready as soon as it listens.
@@ -196,8 +202,9 @@ fn announce_retention(
 /// Runs the passes of a compactor.
 struct Runner {
     compactor: Compactor,
-    /// Decides before each pass whether a default compactor of a configured bucket may make it.
-    tenure: Option<Arc<Tenure>>,
+    /// Decides before each pass whether a default compactor of a configured bucket may make it. The text is the name of
+    /// this process's notice.
+    tenure: Option<(Arc<Tenure>, String)>,
     /// False while the compactor stands down.
     is_active: watch::Sender<bool>,
     /// The names of the flags that were given.
@@ -229,15 +236,15 @@ impl Runner {
                 .as_ref()
                 .filter(|_| last.stood_down == Some(StandDown::NotOwner))
             {
-                Some(tenure) => drop(within(&*clock, interval, tenure.gained()).await),
+                Some((tenure, _)) => drop(within(&*clock, interval, tenure.gained()).await),
                 None => clock.sleep(interval).await,
             }
         }
     }
 
     async fn pass(&mut self, last: &Report) -> anyhow::Result<Report> {
-        if let Some(tenure) = &self.tenure {
-            if let Some(reason) = tenure.obstacle(self.env.clock.now()).await? {
+        if let Some((tenure, name)) = &self.tenure {
+            if let Some(reason) = tenure.obstacle(name, self.env.clock.now()).await? {
                 return Ok(self.compactor.stand_down(reason));
             }
             // A pass can take hours, and only its scan shows whether another compactor is still at work.
@@ -251,11 +258,15 @@ impl Runner {
         let kind = |report: &Report| report.stood_down.as_ref().map(std::mem::discriminant);
         match report.stood_down {
             Some(_) if kind(report) == kind(last) => {}
-            Some(reason @ (StandDown::NotOwner | StandDown::ExplicitCompactor)) => {
-                tracing::info!("this process does not compact, because {reason}");
-                if reason == StandDown::NotOwner {
-                    warn_of_unused(&self.given);
-                }
+            Some(reason @ StandDown::ExplicitCompactor) => {
+                tracing::info!("this process does not compact, because {reason}")
+            }
+            Some(reason @ StandDown::NotOwner) => {
+                tracing::info!(
+                    "this process does not compact, because {reason}; if no other installation uses it, set \
+                     --compact.enable, or replace the content of an existing {OWNER_FILE} with {{\"ids\": []}}"
+                );
+                warn_of_unused(&self.given);
             }
             Some(reason) => tracing::warn!(
                 "the compactor stands down and applies no retention, because {reason}; set --compact.enable to run it \

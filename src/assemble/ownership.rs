@@ -3,7 +3,7 @@
 //! The founder records the ID of its data directory, and then adds those of its ring and members. A node that knows any
 //! recorded ID belongs to the owner and adds its own, so ownership outlasts every single member.
 
-use super::{Build, local::Local};
+use super::Build;
 use crate::{env::spawn, ops::agreement::has_explicit_compactor};
 use membership::Membership;
 use model::{env::within, time::Timestamp};
@@ -62,12 +62,12 @@ impl Tenure {
         let _ = self.is_owner.subscribe().wait_for(|is_owner| *is_owner).await;
     }
 
-    /// Returns why a default compactor must not make a pass now.
-    pub(super) async fn obstacle(&self, now: Timestamp) -> anyhow::Result<Option<StandDown>> {
+    /// Returns why a default compactor must not make a pass now. `name` is that of its notice.
+    pub(super) async fn obstacle(&self, name: &str, now: Timestamp) -> anyhow::Result<Option<StandDown>> {
         if !*self.is_owner.borrow() {
             return Ok(Some(StandDown::NotOwner));
         }
-        if has_explicit_compactor(&*self.store, now).await? {
+        if has_explicit_compactor(&*self.store, name, now).await? {
             return Ok(Some(StandDown::ExplicitCompactor));
         }
         // A versioned bucket records every deletion, so one that succeeded is not repeated.
@@ -115,9 +115,13 @@ struct Duty {
 
 impl Build<'_> {
     /// Keeps the bucket's records of its users up to date.
-    pub(super) fn follow_ownership(&self, local: &Local, membership: Option<&Arc<Membership>>) {
-        let (Some(tenure), Some(gateway), Some(member)) =
-            (local.tenure.clone(), local.gateway.clone(), membership.cloned())
+    pub(super) fn follow_ownership(
+        &self,
+        tenure: Option<&Arc<Tenure>>,
+        gateway: Option<&Arc<Gateway>>,
+        membership: Option<&Arc<Membership>>,
+    ) {
+        let (Some(tenure), Some(gateway), Some(member)) = (tenure.cloned(), gateway.cloned(), membership.cloned())
         else {
             return;
         };

@@ -147,9 +147,18 @@ impl Declared {
     }
 }
 
-/// Whether a compactor that an operator has asked for runs on the bucket.
-pub(crate) async fn has_explicit_compactor(bucket: &dyn ObjectStore, now: Timestamp) -> object_store::Result<bool> {
-    let compactors = notices::read::<Declared>(bucket, now).await?;
+/// The name of a process's notice. A separate compactor may use a node's data directory.
+pub(crate) fn notice_name(role: Role, settings: &Settings, env: &Env) -> String {
+    notices::process_name(env, (&settings.data_dir, role == Role::Compact))
+}
+
+/// Whether a compactor that an operator has asked for runs on the bucket, other than the process called `own`.
+pub(crate) async fn has_explicit_compactor(
+    bucket: &dyn ObjectStore,
+    own: &str,
+    now: Timestamp,
+) -> object_store::Result<bool> {
+    let compactors = notices::read_others::<Declared>(bucket, own, now).await?;
     Ok(compactors.iter().any(|compactor| !compactor.is_default))
 }
 
@@ -217,7 +226,7 @@ pub(crate) fn start(
     peers
         .bucket
         .take_if(|_| !(settings.has_bucket() && (is_member || compacts)));
-    let name = notices::process_name(env, &settings.data_dir);
+    let name = notice_name(role, settings, env);
     let posted = Declared::new(role, settings, true, env)?;
     let post = |bucket| Posted::keep(env, bucket, &name, ready(Some(posted)), is_compacting.clone(), stop);
     let notice = peers
@@ -275,7 +284,7 @@ impl Checker {
             others.retain(|(address, other)| other.is_store || cluster.is_member(address));
         }
         if let Some(Ok(compactors)) = within(&*clock, BUCKET_TIMEOUT, self.compactors()).await {
-            self.check_compactor(!compactors.is_empty());
+            self.check_compactor(&compactors);
             others.extend(compactors.into_iter().map(|other| (other.name.clone(), other)));
         }
         let found = self.own.differences(&others);
@@ -306,12 +315,15 @@ impl Checker {
         Ok(compactors)
     }
 
-    /// A compactor with a notice is compared by its settings, and any other is judged by its work.
-    fn check_compactor(&mut self, has_notice: bool) {
+    /// A compactor that states its retention for the whole bucket is compared by its settings, and any other is judged
+    /// by its work.
+    fn check_compactor(&mut self, compactors: &[Declared]) {
         let (now, since) = (self.env.clock.monotonic(), self.env.clock.now() - COMPACTED_WITHIN_MS);
-        let (is_known, gateway) = (has_notice || *self.is_compacting.borrow(), self.peers.gateway.as_ref());
-        let has_merged = gateway.is_some_and(|gateway| gateway.last_compaction() > Some(since));
-        if (self.uncompacted).begins(is_known || has_merged || self.peers.bucket.is_none(), now) {
+        let is_stated = compactors.iter().any(|other| other.values.contains_key("retention"));
+        let (is_known, gateway) = (is_stated || *self.is_compacting.borrow(), self.peers.gateway.as_ref());
+        let has_worker =
+            !compactors.is_empty() || gateway.is_some_and(|gateway| gateway.last_compaction() > Some(since));
+        if (self.uncompacted).begins(is_known || has_worker || self.peers.bucket.is_none(), now) {
             tracing::warn!(
                 "no compactor works on the bucket, so queries will slow down and nothing expires; run `narthex compact \
                  --wait`, or set --compact.enable. A periodic job is noticed once it has merged blocks"
@@ -320,7 +332,7 @@ impl Checker {
         let is_applied = |retention: &RetentionNotice| {
             let overdue =
                 |gateway: &Arc<Gateway>| gateway.pick_blocks(|meta| retention.expires(meta, since).then_some(()));
-            is_known || has_merged && gateway.map(overdue).is_none_or(|blocks| blocks.is_empty())
+            is_known || has_worker && gateway.map(overdue).is_none_or(|blocks| blocks.is_empty())
         };
         if self
             .unapplied

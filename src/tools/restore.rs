@@ -126,14 +126,12 @@ impl Restore {
         if self.if_empty && !self.dry_run {
             put(&*target, &UNFINISHED.into(), id.to_string().into()).await?;
         }
-        // A bucket that takes the place of the source continues its series of backups.
+        // A bucket that takes the place of the source continues its series of backups, and has its defaults.
         if let Some(source) = manifest
             .source
             .filter(|_| is_empty && !self.dry_run && selection.has_settings() && self.tenant.is_empty())
         {
             identity::establish(&*target, source).await?;
-        }
-        if is_empty && !self.dry_run {
             manifest.ownership.pass_on(&*target).await?;
         }
         let restore = restore::Restore {

@@ -130,7 +130,7 @@ fn bootstrap_node_that_lost_its_disk_rejoins_given_the_full_join_list() {
     until_log_says(dir, "first", &taken);
     assert!(!first.is_ready());
     let removed = Command::new(env!("CARGO_BIN_EXE_narthex"))
-        .args(["tools", "ring", "remove", &list[0].to_string(), "--server"])
+        .args(["tools", "ring", "remove", &list[0].to_string(), "--force", "--server"])
         .arg(format!("http://{}", others[0].http))
         .output();
     assert!(removed.unwrap().status.success());

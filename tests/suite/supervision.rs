@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 // Each entry is a service, or `WORK.work:SERVICE` for a thread or for blocking work that the service awaits.
 const INGESTER: &str = "disk-space ingest wal spill series-memory ingest-bucket ingest-admin gateway-sync compactor pushgateway \
-    team-costs backup-status replica-labels wal.work:wal cut.work:ingest-admin team-costs.work:team-costs";
+    team-costs backup-status replica-labels ownership wal.work:wal cut.work:ingest-admin team-costs.work:team-costs";
 const PROCESS: &str = "signals compute-memory grpc watch-file readiness write-readiness health churn usage";
 const RING: &str = "cluster-caretaker deletions members member-labels ring-custody ring-history ring-holes ring-life \
     ring-losses ring-rates ring-repair ring-shared-limits ring-sharing agreement";

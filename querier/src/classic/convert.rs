@@ -139,7 +139,10 @@ impl Converter {
 
     /// Returns the usual spelling of a `stored` bound, or `None` if the selector does not match the bound.
     pub(super) fn respell(&self, stored: &str) -> Option<String> {
-        let bound = stored.parse().ok().filter(|bound: &f64| self.part == Part::Bucket && bound.is_finite());
+        let bound = stored
+            .parse()
+            .ok()
+            .filter(|bound: &f64| self.part == Part::Bucket && bound.is_finite());
         let mut texts = Vec::from_iter(bound.into_iter().flat_map(spellings).chain([stored.to_owned()]));
         self.accepts(&texts).then(|| texts.swap_remove(0))
     }

@@ -120,7 +120,11 @@ async fn bounds_without_a_decimal_point_have_one_spelling_in_every_range() {
         memory
     };
     let expected = api(classic(Memory::new(), &[], 0..60), false);
-    for source in [native(plain(0..30), &[], 30..60), plain(0..60), classic(Memory::new(), &[], 0..60)] {
+    for source in [
+        native(plain(0..30), &[], 30..60),
+        plain(0..60),
+        classic(Memory::new(), &[], 0..60),
+    ] {
         let found = api(source, true);
         for (query, start) in [
             ("rate(took_bucket[5m])", 0),

@@ -144,10 +144,14 @@ fn conversion_advice(gateway: &Gateway, now: Timestamp) -> Option<Value> {
         return None;
     }
     // The share is a little below the least that the published benchmarks save.
-    let [stored, saved] = [1.0, 0.8].map(|share| share * formats.thanos_bytes as f64 / f64::from(1 << 20));
-    let size = |mebibytes: f64| match mebibytes < 1024.0 {
-        true => format!("{mebibytes:.1} MiB"),
-        false => format!("{:.1} GiB", mebibytes / 1024.0),
+    let [stored, saved] = [1.0, 0.8].map(|share| share * formats.thanos_bytes as f64);
+    let size = |bytes: f64| {
+        let power = (bytes.log2() as usize / 10).clamp(1, 4);
+        format!(
+            "{:.1} {}iB",
+            bytes / 1024f64.powi(power as i32),
+            ["K", "M", "G", "T"][power - 1]
+        )
     };
     Some(json!({
         "text": format!("Converting history to the columnar format would save about {} of {}.", size(saved), size(stored)),

@@ -7,6 +7,9 @@ use serde::Deserialize as _;
 /// The key in `meta.json` under which a columnar block lists its shards.
 const SHARDS_KEY: &str = "shards";
 
+/// The key in `meta.json` of the compactor's own section.
+pub(crate) const PROVENANCE_KEY: &str = "narthex";
+
 /// How a block stores its series and samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum BlockFormat {
@@ -35,6 +38,16 @@ impl BlockInfo {
         } else {
             BlockFormat::Thanos
         }
+    }
+
+    /// Whether the block was written by Thanos, or by a Narthex compactor that runs as a replacement for Thanos's.
+    pub(crate) fn is_of_thanos(&self) -> bool {
+        // Narthex writes a `version` in the `thanos` section; Thanos omits it.
+        self.thanos.as_ref().is_some_and(|thanos| thanos.version == 0)
+            || self
+                .unknown
+                .get(PROVENANCE_KEY)
+                .is_some_and(|section| section["as_thanos"] == true)
     }
 
     /// Sets the format of a block that is yet to be written.

@@ -29,7 +29,7 @@ mod read_extras;
 
 pub(crate) use checksum::{differ_in_one_bit, file_checksum};
 pub use format::BlockFormat;
-pub(crate) use format::{is_index_file, is_samples_file};
+pub(crate) use format::{PROVENANCE_KEY, is_index_file, is_samples_file};
 pub use loss::lost_times;
 pub(crate) use loss::{Cause, Loss};
 pub(crate) use meta::{ABRIDGED_KEY, KnownMeta};

@@ -9,10 +9,10 @@ mod packer;
 pub(super) mod aggregates;
 pub(super) mod histograms;
 
-pub(crate) use packer::{Packer, Packing, SLICE_MS};
+pub(crate) use packer::{Packer, Packing};
 
 use super::{CHUNK_SAMPLES, ChunkError, ENCODING_XOR, XOR_APPEND_ROOM, XorAppender, aggregate};
-use crate::cursor::Cursor;
+use crate::cursor::{Cursor, put_uvarint};
 use model::{
     sample::SampleBuffer,
     select::Chunk,
@@ -29,6 +29,16 @@ pub(crate) const ENCODING_DENSE_AGGREGATE_COLUMN: u8 = 0xfc;
 pub(crate) const ENCODING_HISTOGRAM_COLUMN: u8 = 0xfb;
 /// An aggregate chunk whose parts can be columns of histograms.
 pub(crate) const ENCODING_HISTOGRAM_AGGREGATES: u8 = 0xfa;
+
+/// The chunks of a column start within one aligned time range of this length: a day.
+pub(crate) const SLICE_MS: i64 = 86_400_000;
+
+/// A column ends at a gap between chunks that is longer than this and than three mean intervals. Series lookups see only
+/// the time range of a column, and should not find a series while it was absent.
+const GAP_MS: u64 = 60_000;
+
+/// A column ends at a longer gap between chunks, whatever the interval.
+const GAP_MS_MAX: u64 = 15 * 60_000;
 
 const MALFORMED: ChunkError = ChunkError::Malformed("invalid column");
 
@@ -104,6 +114,24 @@ impl<'a> Column<'a> {
         }
         (start == self.count).then_some(())
     }
+}
+
+/// Whether `chunk` follows a column of `count` samples from `first` to `last` on the same day and without a gap.
+fn continues([first, last]: [Timestamp; 2], count: usize, chunk: &Chunk) -> bool {
+    let interval = last.abs_diff(first) / (count as u64 - 1).max(1);
+    first.div_euclid(SLICE_MS) == chunk.min_time.div_euclid(SLICE_MS)
+        && chunk.min_time.abs_diff(last) <= interval.saturating_mul(3).clamp(GAP_MS, GAP_MS_MAX)
+}
+
+/// Encodes the part of a column that precedes its values. Both lists are overwritten.
+fn begin_column(count: usize, times: &mut [Timestamp], lengths: &mut [i64]) -> Vec<u8> {
+    let (mut shared, mut data) = (Vec::new(), (count as u16).to_be_bytes().to_vec());
+    put_uvarint(&mut shared, lengths.len() as u64);
+    integers::encode(times, &mut shared);
+    integers::encode(lengths, &mut shared);
+    put_uvarint(&mut data, shared.len() as u64);
+    data.append(&mut shared);
+    data
 }
 
 fn is_ascending(times: &[Timestamp]) -> bool {

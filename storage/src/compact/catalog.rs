@@ -3,7 +3,7 @@
 use super::{
     deletions::{Held, awaits_purge, read_requests},
     plan::Candidate,
-    provenance::{Provenance, is_of_thanos},
+    provenance::Provenance,
     reason::{Cause, Reason},
     retention::{Periods, SeriesRule, has_expired, millis},
     revision::add_revision,
@@ -303,7 +303,7 @@ impl Catalog {
             }
         }
         self.unread = self.errors.len();
-        let has_thanos_blocks = self.described().any(|(_, meta)| is_of_thanos(meta));
+        let has_thanos_blocks = self.described().any(|(_, meta)| meta.is_of_thanos());
         self.has_thanos_blocks = has_thanos_blocks;
         // Read the requests after the blocks, so that no request older than a listed block is missed.
         match read_requests(store).await {

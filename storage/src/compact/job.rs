@@ -14,7 +14,7 @@ use super::{
     lease::Leases,
     losses::inherited_losses,
     plan::{Candidate, Job, Kind},
-    provenance::{Provenance, is_of_thanos},
+    provenance::Provenance,
     reason::{Cause, EMPTIED, EMPTIED_BY_REWRITE, REPLACED_BY, details},
     replicas::keep_series_labels,
     retention::digest,
@@ -422,7 +422,7 @@ impl JobRun<'_> {
         let mut stream = inputs[0].stream(replica_labels);
         // Keep the labels that identify ring copies. Without them, Thanos would read the block's series as different
         // series.
-        if is_manual && self.catalog.described().any(|(_, meta)| is_of_thanos(meta)) {
+        if is_manual && self.catalog.described().any(|(_, meta)| meta.is_of_thanos()) {
             stream = stream.with_copy_labels(inputs[0].meta, replica_labels);
         }
         // Relabelling changes the hashes of the series.

@@ -56,7 +56,6 @@ pub use others::StandDown;
 pub use overview::{BlockOverview, Overview, Timeline};
 pub use pass::{Progress, Report};
 pub use provenance::block_of_thanos;
-pub(crate) use provenance::is_of_thanos;
 pub use recovery::{given_up_sources, missing_successors};
 pub use repair::Repair;
 pub use restore::{MergedBack, RestorePlan, Wanted};

@@ -3,14 +3,12 @@
 
 use super::{plan::Section, revision::is_manual_revision};
 use crate::{
-    block::{BlockInfo, BlockMeta},
+    block::{BlockInfo, BlockMeta, PROVENANCE_KEY as KEY},
     bucket::{BucketError, ObjectStore, list_blocks, read_meta},
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use ulid::Ulid;
-
-const KEY: &str = "narthex";
 
 /// Number of newest blocks, and also of oldest blocks, that [`block_of_thanos`] inspects.
 const SAMPLED_BLOCKS: usize = 32;
@@ -75,16 +73,6 @@ impl Provenance {
     }
 }
 
-/// Whether the block was written by Thanos, or by a Narthex compactor that runs as a replacement for Thanos's.
-pub(crate) fn is_of_thanos(meta: &BlockInfo) -> bool {
-    // Narthex writes a `version` in the `thanos` section; Thanos omits it.
-    meta.thanos.as_ref().is_some_and(|thanos| thanos.version == 0)
-        || meta
-            .unknown
-            .get(KEY)
-            .is_some_and(|section| section["as_thanos"] == true)
-}
-
 /// Searches the newest and oldest blocks for one written by Thanos, or by a compactor that replaces Thanos's.
 pub async fn block_of_thanos(store: &dyn ObjectStore) -> Result<Option<Ulid>, BucketError> {
     let blocks = list_blocks(store).await?;
@@ -95,7 +83,7 @@ pub async fn block_of_thanos(store: &dyn ObjectStore) -> Result<Option<Ulid>, Bu
     let mut failure = None;
     for meta in metas {
         match meta {
-            Ok(meta) if is_of_thanos(&meta) => return Ok(Some(meta.ulid)),
+            Ok(meta) if meta.is_of_thanos() => return Ok(Some(meta.ulid)),
             Ok(_) => {}
             Err(error) if error.is_missing_or_invalid() => {}
             Err(error) => failure = Some(error),

@@ -10,7 +10,7 @@ use super::{
     manual::{BlockEditor, find, lineage},
     mend::{Fill, Mend, OnLoss, are_comparable},
     plan::{Job, Kind},
-    provenance::{Provenance, is_of_thanos},
+    provenance::Provenance,
     reason::{PARENTS_RESTORED, SUPERSEDED},
     recovery::unmark,
     restore::Wanted,
@@ -256,7 +256,7 @@ impl BlockEditor {
             || own.level > 1
             || own.no_query
             || self.settings.keeps_copy_labels
-            || live.values().any(|other| is_of_thanos(other.meta))
+            || live.values().any(|other| other.meta.is_of_thanos())
         {
             return Vec::new();
         }

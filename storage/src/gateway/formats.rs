@@ -1,9 +1,6 @@
 //! Which formats a set of blocks has, and who wrote them.
 
-use crate::{
-    block::{BlockFormat, BlockInfo},
-    compact::is_of_thanos,
-};
+use crate::block::{BlockFormat, BlockInfo};
 use serde::{Deserialize, Serialize};
 
 /// A summary of the formats of some blocks.
@@ -24,7 +21,7 @@ impl Formats {
         Self {
             thanos_bytes: files.fold(0, |bytes, file| file.size_bytes.saturating_add(bytes)),
             has_columnar,
-            is_written_by_thanos: is_of_thanos(meta),
+            is_written_by_thanos: meta.is_of_thanos(),
         }
     }
 }

@@ -4,6 +4,7 @@ use super::{
     compaction::{compact, finish},
     deployment::{Deployment, client, cut},
 };
+use crate::long_term::site::Site;
 use anyhow::{Context as _, Result, ensure};
 use loadtest::harness::{
     clock::now_ms,
@@ -133,7 +134,24 @@ fn traces(dir: &Path) -> Result<Vec<PathBuf>> {
     let has_trace =
         |bytes: Vec<u8>| (needles.iter()).any(|needle| bytes.windows(needle.len()).any(|part| part == *needle));
     let mut found = Vec::new();
-    if dir.join("meta.json").exists() {
+    if dir.join("columns").exists() {
+        // Compression hides the marker and the value, so search a copy in Thanos's format.
+        let scratch = tempfile::tempdir()?;
+        let (site, id) = (Site::new(scratch.path(), "copy")?, dir.file_name().unwrap_or_default());
+        ensure!(
+            std::process::Command::new("cp")
+                .arg("-r")
+                .args([dir, &site.bucket])
+                .status()?
+                .success()
+        );
+        let _ = fs::remove_file(site.bucket.join(id).join("deletion-mark.json"));
+        site.run("tools bucket convert --to=thanos", &[])?;
+        let [(copy, _)] = &site.live_blocks()?[..] else {
+            anyhow::bail!("{} was not converted", dir.display());
+        };
+        found.extend((!traces(copy)?.is_empty()).then(|| dir.to_owned()));
+    } else if dir.join("meta.json").exists() {
         found.extend(has_trace(decode(&Block::open(&Disk, dir)?)?).then(|| dir.to_owned()));
     }
     for entry in fs::read_dir(dir).into_iter().flatten() {

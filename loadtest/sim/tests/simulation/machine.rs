@@ -183,7 +183,7 @@ impl Machine {
         let (http, grpc) = (SocketAddr::new(self.ip, 10902), grpc_address(self.ip));
         let store = self.bucket.store();
         let Some(role) = self.role else {
-            assemble_compactor(&settings, store, http, &env, stop)?;
+            drop(assemble_compactor(&settings, store, http, &env, stop)?);
             return std::future::pending().await;
         };
         let shown = store.to_string();

@@ -1,8 +1,8 @@
 //! Columns of native histograms: each bucket of consecutive chunks is stored as a list of floats.
 
 use super::{
-    Column, ENCODING_HISTOGRAM_AGGREGATES, ENCODING_HISTOGRAM_COLUMN, MALFORMED, floats, integers, is_ascending,
-    packer::{begin_column, continues},
+    Column, ENCODING_HISTOGRAM_AGGREGATES, ENCODING_HISTOGRAM_COLUMN, MALFORMED, begin_column, continues, floats,
+    integers, is_ascending,
 };
 use crate::{
     chunk::{

@@ -3,35 +3,18 @@
 use super::{
     ENCODING_AGGREGATE_COLUMN, ENCODING_COLUMN, ENCODING_DENSE_AGGREGATE_COLUMN,
     aggregates::{self, Aggregates},
-    floats, histograms, integers,
+    begin_column, continues, floats, histograms,
 };
-use crate::{
-    chunk::{
-        ChunkError, ENCODING_XOR, ENCODING_XOR2, XorReader,
-        aggregate::{self, Aggregate, ENCODING_AGGREGATE},
-        decode, has_trailer, sample_count,
-        series_decoder::SeriesDecoder,
-    },
-    cursor::put_uvarint,
+use crate::chunk::{
+    ChunkError, ENCODING_XOR, ENCODING_XOR2, XorReader,
+    aggregate::{self, Aggregate, ENCODING_AGGREGATE},
+    decode, has_trailer, sample_count,
+    series_decoder::SeriesDecoder,
 };
-use model::{
-    sample::SampleBuffer,
-    select::Chunk,
-    time::{TimeRange, Timestamp},
-};
-
-/// The chunks of a column start within one aligned time range of this length: a day.
-pub(crate) const SLICE_MS: i64 = 86_400_000;
+use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
 
 /// Maximum number of samples in a column, unless a single chunk has more.
 const COLUMN_SAMPLES: usize = 8192;
-
-/// A column ends at a gap between chunks that is longer than this and than three mean intervals. Series lookups see only
-/// the time range of a column, and should not find a series while it was absent.
-const GAP_MS: u64 = 60_000;
-
-/// A column ends at a longer gap between chunks, whatever the interval.
-const GAP_MS_MAX: u64 = 15 * 60_000;
 
 const MISMATCH: ChunkError = ChunkError::Malformed("a column differs from the samples that it was made from");
 
@@ -130,24 +113,6 @@ impl Packer {
         lengths.clear();
         Ok(())
     }
-}
-
-/// Whether `chunk` follows a column of `count` samples from `first` to `last` on the same day and without a gap.
-pub(super) fn continues([first, last]: [Timestamp; 2], count: usize, chunk: &Chunk) -> bool {
-    let interval = last.abs_diff(first) / (count as u64 - 1).max(1);
-    first.div_euclid(SLICE_MS) == chunk.min_time.div_euclid(SLICE_MS)
-        && chunk.min_time.abs_diff(last) <= interval.saturating_mul(3).clamp(GAP_MS, GAP_MS_MAX)
-}
-
-/// Encodes the part of a column that precedes its values. Both lists are overwritten.
-pub(super) fn begin_column(count: usize, times: &mut [Timestamp], lengths: &mut [i64]) -> Vec<u8> {
-    let (mut shared, mut data) = (Vec::new(), (count as u16).to_be_bytes().to_vec());
-    put_uvarint(&mut shared, lengths.len() as u64);
-    integers::encode(times, &mut shared);
-    integers::encode(lengths, &mut shared);
-    put_uvarint(&mut data, shared.len() as u64);
-    data.append(&mut shared);
-    data
 }
 
 /// Fails unless both buffers have the same floats, bit for bit.
