@@ -36,15 +36,20 @@ pub(super) fn encode_dense(columns: &[Vec<f64>; 5], out: &mut Vec<u8>) {
     }
 }
 
-/// Decodes the aggregates of a dense column up to `last`.
-fn decode_dense(cursor: &mut Cursor<'_>, count: usize, last: Aggregate) -> Option<[Vec<f64>; 5]> {
+/// Decodes the `wanted` aggregate of a dense column and those that its estimate needs, or else all.
+fn decode_dense(cursor: &mut Cursor<'_>, count: usize, wanted: Option<Aggregate>) -> Option<[Vec<f64>; 5]> {
+    use Aggregate::{Count, Counter, Max, Sum};
     let mut columns = <[Vec<f64>; 5]>::default();
-    for aggregate in [Aggregate::Count, Aggregate::Max].into_iter().chain(ESTIMATED) {
-        match aggregate {
-            Aggregate::Count | Aggregate::Max => floats::decode(cursor, count, &mut columns[aggregate as usize])?,
+    for aggregate in [Count, Max].into_iter().chain(ESTIMATED) {
+        match (aggregate, wanted) {
+            (Count, Some(Count | Sum) | None) | (Max, _) => {
+                floats::decode(cursor, count, &mut columns[aggregate as usize])?
+            }
+            (Count, _) => floats::skip(cursor, count)?,
+            (Counter, Some(Sum)) => floats::skip_near(cursor, count + 2)?,
             _ => columns[aggregate as usize] = floats::decode_near(cursor, &estimate(aggregate, &columns))?,
         }
-        if aggregate == last {
+        if Some(aggregate) == wanted {
             break;
         }
     }
@@ -56,7 +61,7 @@ pub(super) fn read_all(chunk: &Chunk) -> Option<Aggregates> {
     let with_ends = u16::try_from(column.count + 2).ok()?.into();
     integers::decode(&mut column.times, with_ends, &mut times)?;
     if chunk.encoding != ENCODING_AGGREGATE_COLUMN {
-        return Some((times, decode_dense(&mut column.values, column.count, Aggregate::Sum)?));
+        return Some((times, decode_dense(&mut column.values, column.count, None)?));
     }
     for (values, count) in columns.iter_mut().zip([column.count; 4].into_iter().chain([with_ends])) {
         floats::decode(&mut column.values, count, values)?;
@@ -79,7 +84,7 @@ fn read(chunk: &Chunk, aggregate: Aggregate, out: &mut SampleBuffer) -> Option<(
     let (mut column, start) = (Column::parse(&chunk.data)?, out.timestamps.len());
     read_times(&mut column, aggregate, &mut out.timestamps)?;
     if chunk.encoding != ENCODING_AGGREGATE_COLUMN {
-        let columns = decode_dense(&mut column.values, column.count, aggregate)?;
+        let columns = decode_dense(&mut column.values, column.count, Some(aggregate))?;
         out.values.extend_from_slice(&columns[aggregate as usize]);
         return Some(());
     }

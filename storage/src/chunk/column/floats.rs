@@ -105,6 +105,8 @@ pub(super) fn encode_near(values: &[f64], expected: &[f64], out: &mut Vec<u8>) {
     if errors.iter().all(|error| *error == 0) {
         return out.push(AS_EXPECTED);
     }
+    // Such estimates differ only by rounding.
+    let is_close = errors.iter().all(|error| error.unsigned_abs() < 256);
     let alone = |out: &mut Vec<u8>| {
         out.push(ALONE);
         encode(values, out);
@@ -113,8 +115,15 @@ pub(super) fn encode_near(values: &[f64], expected: &[f64], out: &mut Vec<u8>) {
         out.push(RAW);
         integers::encode(&mut errors, out);
     };
-    let scaled = |out: &mut Vec<u8>| encode_scaled(values, expected, best_exponent(values).0, out);
-    shorter(alone, |out| shorter(scaled, raw, out), out);
+    if is_close {
+        return shorter(alone, raw, out);
+    }
+    let (exponent, bits) = best_exponent(values);
+    let scaled = |out: &mut Vec<u8>| encode_scaled(values, expected, exponent, out);
+    match bits {
+        ..DENSE_BITS => shorter(alone, scaled, out),
+        _ => shorter(alone, |out| shorter(scaled, raw, out), out),
+    }
 }
 
 /// Reverses [`encode_near`].
@@ -131,9 +140,12 @@ pub(super) fn decode_near(cursor: &mut Cursor<'_>, expected: &[f64]) -> Option<V
         [exponent] => {
             let power = *POWERS.get(usize::from(exponent))?;
             integers::decode(cursor, expected.len(), &mut errors)?;
-            let value =
-                |(expected, error): (&f64, i64)| to_float(scale_or_zero(*expected, power).wrapping_add(error)) / power;
-            values.extend(expected.iter().zip(errors).map(value));
+            let scaled =
+                |(expected, error): (&f64, &i64)| to_float(scale_or_zero(*expected, power).wrapping_add(*error));
+            with_cpu_features(
+                #[inline(always)]
+                || values.extend(expected.iter().zip(&errors).map(|pair| scaled(pair) / power)),
+            );
             apply_patches(cursor, &mut values)?;
         }
     }
@@ -299,7 +311,21 @@ pub(super) fn skip(cursor: &mut Cursor<'_>, mut count: usize) -> Option<()> {
         integers::skip(cursor, runs - 1)?;
         count = runs;
     }
-    let patch_lists = if cursor.array()? == [RAW] { 0 } else { 2 };
+    let [exponent] = cursor.array()?;
+    skip_values(cursor, exponent, count)
+}
+
+/// Moves the cursor past `count` floats from [`encode_near`].
+pub(super) fn skip_near(cursor: &mut Cursor<'_>, count: usize) -> Option<()> {
+    match cursor.array()? {
+        [AS_EXPECTED] => Some(()),
+        [ALONE] => skip(cursor, count),
+        [exponent] => skip_values(cursor, exponent, count),
+    }
+}
+
+fn skip_values(cursor: &mut Cursor<'_>, exponent: u8, count: usize) -> Option<()> {
+    let patch_lists = if exponent == RAW { 0 } else { 2 };
     integers::skip(cursor, count)?;
     for _ in 0..patch_lists {
         let patches = cursor.count(count)?;
