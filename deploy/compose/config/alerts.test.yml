@@ -487,6 +487,31 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: "No compactor works on the bucket", runbook: "docs/runbook.md#narthexnocompactor"}
+  - name: NarthexRetentionNotApplied
+    interval: 1m
+    input_series:
+      - {series: 'narthex_retention_unapplied{job="narthex", instance="bad"}', values: 1x150}
+      - {series: 'narthex_retention_unapplied{job="narthex", instance="good"}', values: 0x150}
+    alert_rule_test:
+      - {alertname: NarthexRetentionNotApplied, eval_time: 119m}
+      - alertname: NarthexRetentionNotApplied
+        eval_time: 122m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad has a retention that no compactor applies", runbook: "docs/runbook.md#narthexretentionnotapplied"}
+  - name: NarthexRingKeepsOneCopy
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_single_copy_by_default{job="bad", instance="a"}', values: 1x90}
+      - {series: 'narthex_ring_single_copy_by_default{job="bad", instance="b"}', values: 1x90}
+      - {series: 'narthex_ring_single_copy_by_default{job="good", instance="c"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexRingKeepsOneCopy, eval_time: 59m}
+      - alertname: NarthexRingKeepsOneCopy
+        eval_time: 62m
+        exp_alerts:
+          - exp_labels: {job: bad, severity: warning}
+            exp_annotations: {summary: "The ring has three or more members, but keeps only one copy of each series", runbook: "docs/runbook.md#narthexringkeepsonecopy"}
   - name: NarthexCompactionBlocked
     interval: 1m
     input_series:
@@ -769,31 +794,6 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: "bad has dropped alerts", runbook: "docs/runbook.md#narthexalertsdropped"}
-  - name: NarthexRetentionNotApplied
-    interval: 1m
-    input_series:
-      - {series: 'narthex_retention_unapplied{job="narthex", instance="bad"}', values: 1x150}
-      - {series: 'narthex_retention_unapplied{job="narthex", instance="good"}', values: 0x150}
-    alert_rule_test:
-      - {alertname: NarthexRetentionNotApplied, eval_time: 119m}
-      - alertname: NarthexRetentionNotApplied
-        eval_time: 122m
-        exp_alerts:
-          - exp_labels: {job: narthex, instance: bad, severity: warning}
-            exp_annotations: {summary: "bad has a retention that no compactor applies", runbook: "docs/runbook.md#narthexretentionnotapplied"}
-  - name: NarthexRingKeepsOneCopy
-    interval: 1m
-    input_series:
-      - {series: 'narthex_ring_single_copy_by_default{job="bad", instance="a"}', values: 1x90}
-      - {series: 'narthex_ring_single_copy_by_default{job="bad", instance="b"}', values: 1x90}
-      - {series: 'narthex_ring_single_copy_by_default{job="good", instance="c"}', values: 0x90}
-    alert_rule_test:
-      - {alertname: NarthexRingKeepsOneCopy, eval_time: 59m}
-      - alertname: NarthexRingKeepsOneCopy
-        eval_time: 62m
-        exp_alerts:
-          - exp_labels: {job: bad, severity: warning}
-            exp_annotations: {summary: "The ring has three or more members, but keeps only one copy of each series", runbook: "docs/runbook.md#narthexringkeepsonecopy"}
   - name: NarthexSettingsDiffer
     interval: 1m
     input_series:

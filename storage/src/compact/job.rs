@@ -482,6 +482,7 @@ impl JobRun<'_> {
         meta.set_format(result.format);
         let provenance = Provenance {
             compactor: self.compactor.to_owned(),
+            by_default: self.settings.is_default,
             converted: self.compactor.is_empty(),
             nominal: result.nominal,
             ..Provenance::of(&meta)

@@ -65,7 +65,7 @@ fn bucket_stays_readable_by_thanos_after_its_blocks_and_the_setting_are_gone() {
 
 #[test]
 fn default_compactors_share_a_bucket_and_stand_down_for_a_day_after_an_explicit_one() {
-    let (mut world, disks) = (World::new(), [MemoryFs::new(), MemoryFs::new()]);
+    let (mut world, disks) = (founded(), [MemoryFs::new(), MemoryFs::new()]);
     world.upload_copy(0, 0);
     assert_eq!(default_pass(&mut world, &disks[0]).downsampled, 2);
     world.upload_copy(0, 1);
