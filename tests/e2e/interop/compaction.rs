@@ -165,7 +165,10 @@ fn thanos_serves_and_compacts_partitions_and_keeps_every_sample_once() -> Result
             .clone()
             .with(&flag)
             .with(&format!("--label=replica={copy}"));
-        let node = node.with("--block.partition-series=4").start()?;
+        let node = node
+            .with("--block.partition-series=4")
+            .with("--compact.block-format=thanos")
+            .start()?;
         for day in samples.chunks(96) {
             (0..SERIES).try_for_each(|number| write(&node, "main", &format!("m{number}"), day))?;
             cut(&node)?;
