@@ -7,7 +7,7 @@
 mod convert;
 
 use crate::merge::selectors::list_names;
-use convert::{BUCKET_LABEL, Converter, Part};
+use convert::{BUCKET_LABEL, Converter, Part, in_any_spelling};
 use model::{
     env::Spawn,
     error::Warning,
@@ -53,14 +53,16 @@ fn native_selector(matchers: &[Matcher]) -> Option<(Vec<Matcher>, Converter)> {
     Some((others.cloned().chain(own).collect(), Converter { name, part, bounds }))
 }
 
-/// Removes the matchers on the bound, which the converter applies.
-fn without_bounds(matchers: &[Matcher]) -> Vec<Matcher> {
-    Vec::from_iter(
-        matchers
-            .iter()
-            .filter(|matcher| &*matcher.name != BUCKET_LABEL)
-            .cloned(),
-    )
+/// Returns the matchers for the stored series of a classic selector. The converter applies the other ones on the bound.
+fn stored_selector(matchers: &[Matcher]) -> Vec<Matcher> {
+    let is_kept = |matcher: &&Matcher| &*matcher.name != BUCKET_LABEL || matcher.op == MatchOp::Equal;
+    Vec::from_iter(matchers.iter().filter(is_kept).map(in_any_spelling))
+}
+
+/// Lets a selector of other series, such as those that rules have recorded from buckets, find a bound in any spelling.
+fn tolerant(mut request: SelectRequest) -> SelectRequest {
+    request.matchers = request.matchers.iter().map(in_any_spelling).collect();
+    request
 }
 
 impl AsClassic {
@@ -69,7 +71,7 @@ impl AsClassic {
         if converter.part != Part::Bucket {
             return Ok(true);
         }
-        let matchers = without_bounds(&request.matchers);
+        let matchers = stored_selector(&request.matchers);
         let bounds = self
             .inner
             .label_values(BUCKET_LABEL.to_owned(), matchers, request.needed(), 0)
@@ -95,7 +97,7 @@ impl Layer for AsClassic {
 
     async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
         let Some((matchers, converter)) = native_selector(&request.matchers) else {
-            return self.inner.select(request).await;
+            return self.inner.select(tolerant(request)).await;
         };
         // The two forms are joined by all their labels, and the newest sample of one may be a stale marker.
         let mut whole = request.clone();
@@ -121,7 +123,7 @@ impl Layer for AsClassic {
             return Ok(Warned(warnings).around(self.inner.select(request).await?));
         }
         (self.on_use)(&matchers);
-        whole.matchers = without_bounds(&whole.matchers);
+        whole.matchers = stored_selector(&whole.matchers);
         set = self.inner.select(whole).await?;
         let (mut forms, mut all) = (Vec::new(), BTreeMap::<Labels, Box<dyn Samples>>::new());
         while let Some(batch) = set.next().await {
@@ -147,20 +149,23 @@ impl Layer for AsClassic {
 
     /// Other processes know nothing of the conversion, so they get the work only if there is nothing to convert.
     async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
-        if let Some((matchers, converter)) = native_selector(&request.matchers) {
-            let names = self
-                .inner
-                .label_values(METRIC_NAME.to_owned(), matchers, request.needed(), 1);
-            if names.await? != LabelList::default() || !self.is_spelled(request, &converter).await? {
-                return Ok(None);
-            }
+        let Some((matchers, converter)) = native_selector(&request.matchers) else {
+            return self.inner.select_distributed(&tolerant(request.clone()), work).await;
+        };
+        let names = self
+            .inner
+            .label_values(METRIC_NAME.to_owned(), matchers, request.needed(), 1);
+        if names.await? != LabelList::default() || !self.is_spelled(request, &converter).await? {
+            return Ok(None);
         }
         self.inner.select_distributed(request, work).await
     }
 
     /// Deduplication asks for the values of replica labels, which both forms have.
-    async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
-        let Some((native, _)) = native_selector(&query.matchers) else {
+    async fn on_labels(&self, mut query: LabelQuery) -> SelectResult<LabelList> {
+        let native = native_selector(&query.matchers);
+        query.matchers = query.matchers.iter().map(in_any_spelling).collect();
+        let Some((native, _)) = native else {
             return query.run(&*self.inner).await;
         };
         list_names(

@@ -79,6 +79,27 @@ fn spellings(bound: f64) -> [String; 2] {
     [usual, plain]
 }
 
+/// Widens a matcher that names one bound to all spellings of that bound. Returns any other as it is.
+pub(super) fn in_any_spelling(matcher: &Matcher) -> Matcher {
+    let names_bound = &*matcher.name == BUCKET_LABEL && matcher.op == MatchOp::Equal;
+    let bound = matcher
+        .value
+        .parse()
+        .ok()
+        .filter(|bound: &f64| names_bound && bound.is_finite());
+    let texts = bound
+        .map(spellings)
+        .filter(|texts| texts.iter().any(|text| **text != *matcher.value));
+    let widened = texts.and_then(|[usual, plain]| {
+        let pattern = [&*usual, &plain, &matcher.value]
+            .join("|")
+            .replace('.', r"\.")
+            .replace('+', r"\+");
+        Matcher::new(MatchOp::Regex, BUCKET_LABEL, &pattern).ok()
+    });
+    widened.unwrap_or_else(|| matcher.clone())
+}
+
 pub(super) struct Converter {
     /// The name of the classic series.
     pub(super) name: String,

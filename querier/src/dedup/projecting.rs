@@ -140,8 +140,7 @@ impl Downsampling {
             Projection::Count | Projection::Sum | Projection::Average
         );
         let needs_starts = self.uses_starts && START_FUNCTIONS.contains(&hints.function.as_str());
-        let is_extreme = hints.range_ms > 0 && matches!(hints.function.as_str(), "min_over_time" | "max_over_time");
-        let (function, needs_bits) = (hints.function.clone(), hints.needs_all_bits && !is_extreme);
+        let (function, needs_bits) = (hints.function.clone(), hints.needs_all_bits);
         // A nonzero lead identifies a subquery: its range is open on the left, so its first step is always later than
         // the start of that range.
         let subquery_resolution = (hints.lead_ms > 0).then(|| Resolution::coarsest_for(hints).unwrap_or(0));

@@ -143,6 +143,24 @@ async fn bounds_without_a_decimal_point_have_one_spelling_in_every_range() {
 }
 
 #[tokio::test]
+async fn recorded_buckets_are_found_by_either_spelling() {
+    let recorded = |memory: Memory, le| memory.floats(&[("__name__", "le:took:sum"), ("le", le)], &[(0, 1.0)]);
+    let source = ["2.0", "20", "200.0"].into_iter().fold(Memory::new(), recorded);
+    for (le, expected) in [("2", "2.0"), ("20.0", "20")] {
+        let found = graph(
+            &api(source.clone(), true),
+            &format!("le:took:sum{{le='{le}'}}"),
+            [0, 0, 1],
+        )
+        .await;
+        assert_eq!(
+            (found.as_array().map(Vec::len), found[0]["metric"]["le"].as_str()),
+            (Some(1), Some(expected))
+        );
+    }
+}
+
+#[tokio::test]
 async fn only_exact_classic_names_are_converted_and_only_with_the_feature() {
     let source = native(Memory::new(), &[], 0..9).floats(&[("__name__", "other")], &[(0, 1.0)]);
     for (query, is_enabled) in [

@@ -297,7 +297,7 @@ async fn bitwise_operators_do_not_read_averages() {
         ("gauge offset 2d and on () (gauge bitand 2)", 200),
         ("gauge bitand 2", 200),
         ("gauge offset 2d * (3 bitand 1)", 200),
-        ("max_over_time(gauge[96h]) bitand 2", 200),
+        ("max_over_time(gauge[96h]) bitand 2", 422),
         ("avg_over_time(gauge[96h]) and gauge bitxor 2", 200),
     ] {
         let reply = stored.get(&path(query)).await;
