@@ -285,6 +285,8 @@ fn compare_sizes(blocks: &Path) -> Result<()> {
         bucket.path(),
         &["tools", "bucket", "upload-blocks", "--label=set=real", "--path", &name],
     )?;
+    // Only a bucket with an owner gets all encodings.
+    std::fs::write(bucket.path().join(storage::bucket::OWNER_FILE), r#"{"ids": []}"#)?;
     compact(&name, bucket.path(), BlockFormat::Thanos)?;
     let (samples, mut all) = (
         compact(&name, bucket.path(), BlockFormat::Columnar)?,
