@@ -30,6 +30,7 @@ mod exposure;
 pub(crate) use check::check;
 pub use compact::assemble_compactor;
 pub(crate) use frontend::assemble_frontend;
+pub(crate) use ownership::Identity;
 pub(crate) use releases::check_releases;
 pub(crate) use sidecar::assemble_sidecar;
 

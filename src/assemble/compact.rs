@@ -1,6 +1,11 @@
 //! Wiring of the compactor: inside a receiver, or as a process of its own.
 
-use super::{Build, local::Local, open_web, ownership::Tenure};
+use super::{
+    Build,
+    local::Local,
+    open_web,
+    ownership::{Identity, Tenure},
+};
 use crate::{
     backup_guard::unless_backup,
     env::spawn,
@@ -68,10 +73,9 @@ pub(super) fn embedded(role: Role, settings: &Settings, env: &Env) -> anyhow::Re
 
 /// Warns of the compactor's flags among those that were `given` to a process that does not compact.
 fn warn_of_unused(given: &[String]) {
-    // The block format also decides about partitions.
-    let is_unused = |flag: &&String| {
-        is_compactor_flag(flag) && !["compact.enable", "compact.block-format"].contains(&flag.as_str())
-    };
+    // The block format also decides about partitions, and a node records its identity for a separate compactor.
+    let used = ["compact.enable", "compact.block-format", "compact.identity-file"];
+    let is_unused = |flag: &&String| is_compactor_flag(flag) && !used.contains(&flag.as_str());
     for flag in given.iter().filter(is_unused) {
         tracing::warn!("--{flag} does not change the bucket: set --compact.enable, or give it to `narthex compact`");
     }
@@ -83,8 +87,14 @@ impl Build<'_> {
         let (Some(settings), Some(store)) = (embedded(self.role, self.settings, &self.env)?, &local.bucket) else {
             return Ok(watch::channel(false).1);
         };
-        let tenure = (local.tenure.clone()).filter(|_| self.settings.compaction(self.role) == Compaction::IfOwner);
-        let (is_active, is_compacting) = watch::channel(tenure.is_none());
+        let condition = match (self.settings.compaction(self.role), local.tenure.clone()) {
+            (Compaction::IfOwner, Some(tenure)) => {
+                Condition::Owner(tenure, agreement::notice_name(self.role, self.settings, &self.env))
+            }
+            _ if self.settings.has_bucket() => Condition::of_explicit(self.settings, store, &self.env)?,
+            _ => Condition::None,
+        };
+        let (is_active, is_compacting) = watch::channel(matches!(condition, Condition::None));
         self.notices.push(announce_retention(
             &settings,
             store,
@@ -94,7 +104,7 @@ impl Build<'_> {
         ));
         let runner = Runner {
             compactor: Compactor::new(self.env.clone(), Arc::clone(store), settings, &mut self.registry),
-            tenure: tenure.map(|tenure| (tenure, agreement::notice_name(self.role, self.settings, &self.env))),
+            condition,
             is_active,
             given: self.settings.given.clone(),
             interval: self.settings.compact.wait_interval,
@@ -123,7 +133,9 @@ pub fn assemble_compactor(
     web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(unless_backup(store), env.clock.clone(), &mut registry);
     let compactor = settings.compactor(env)?;
-    let retention = announce_retention(&compactor, &store, notices::always(), env, stop);
+    let condition = Condition::of_explicit(settings, &store, env)?;
+    let (is_active, is_compacting) = watch::channel(matches!(condition, Condition::None));
+    let retention = announce_retention(&compactor, &store, is_compacting.clone(), env, stop);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
     let peers = Peers {
         bucket: Some(store.clone()),
@@ -132,7 +144,7 @@ pub fn assemble_compactor(
     let presence = agreement::start(
         Role::Compact,
         settings,
-        (peers, notices::always()),
+        (peers, is_compacting),
         &mut registry,
         env,
         stop,
@@ -157,8 +169,8 @@ pub fn assemble_compactor(
     };
     let runner = Runner {
         compactor,
-        tenure: None,
-        is_active: watch::Sender::new(true),
+        condition,
+        is_active,
         given: Vec::new(),
         interval: settings.compact.wait_interval,
         env: env.clone(),
@@ -199,12 +211,26 @@ fn announce_retention(
     )
 }
 
+/// What must hold before each pass of a compactor.
+enum Condition {
+    None,
+    /// For a default compactor of a configured bucket. The text is the name of this process's notice.
+    Owner(Arc<Tenure>, String),
+    /// For an explicit compactor with an identity: no other installation owns the bucket.
+    NoOtherOwner(Identity, Arc<dyn ObjectStore>),
+}
+
+impl Condition {
+    fn of_explicit(settings: &Settings, store: &Arc<dyn ObjectStore>, env: &Env) -> anyhow::Result<Self> {
+        let identity = Identity::given(settings, env)?;
+        Ok(identity.map_or(Self::None, |identity| Self::NoOtherOwner(identity, store.clone())))
+    }
+}
+
 /// Runs the passes of a compactor.
 struct Runner {
     compactor: Compactor,
-    /// Decides before each pass whether a default compactor of a configured bucket may make it. The text is the name of
-    /// this process's notice.
-    tenure: Option<(Arc<Tenure>, String)>,
+    condition: Condition,
     /// False while the compactor stands down.
     is_active: watch::Sender<bool>,
     /// The names of the flags that were given.
@@ -231,26 +257,32 @@ impl Runner {
                 }
                 Err(error) => tracing::warn!(%error, "compaction pass failed; retrying in {interval:?}"),
             }
-            match self
-                .tenure
-                .as_ref()
-                .filter(|_| last.stood_down == Some(StandDown::NotOwner))
-            {
-                Some((tenure, _)) => drop(within(&*clock, interval, tenure.gained()).await),
-                None => clock.sleep(interval).await,
+            match (&self.condition, last.stood_down) {
+                (Condition::Owner(tenure, _), Some(StandDown::NotOwner)) => {
+                    drop(within(&*clock, interval, tenure.gained()).await);
+                }
+                _ => clock.sleep(interval).await,
             }
         }
     }
 
     async fn pass(&mut self, last: &Report) -> anyhow::Result<Report> {
-        if let Some((tenure, name)) = &self.tenure {
-            if let Some(reason) = tenure.obstacle(name, self.env.clock.now()).await? {
-                return Ok(self.compactor.stand_down(reason));
+        let obstacle = match &self.condition {
+            Condition::None => None,
+            Condition::Owner(tenure, name) => {
+                self.compactor.keep_copy_labels(tenure.keeps_copy_labels());
+                tenure.obstacle(name, self.env.clock.now()).await?
             }
-            // A pass can take hours, and only its scan shows whether another compactor is still at work.
-            self.is_active
-                .send_replace(!matches!(last.stood_down, Some(StandDown::RecentBlock(_))));
+            Condition::NoOtherOwner(identity, store) => {
+                (identity.is_stranger_to(&**store).await?).then_some(StandDown::OtherOwner)
+            }
+        };
+        if let Some(reason) = obstacle {
+            return Ok(self.compactor.stand_down(reason));
         }
+        // A pass can take hours, and only its scan shows whether another compactor is still at work.
+        self.is_active
+            .send_replace(!matches!(last.stood_down, Some(StandDown::RecentBlock(_))));
         Ok(self.compactor.run_once(&|line| tracing::info!("{line}")).await?)
     }
 
@@ -268,6 +300,10 @@ impl Runner {
                 );
                 warn_of_unused(&self.given);
             }
+            Some(reason @ StandDown::OtherOwner) => tracing::warn!(
+                "the compactor stands down and applies no retention, because {reason}; if that installation has ended, \
+                 replace the content of {OWNER_FILE} with {{\"ids\": []}}"
+            ),
             Some(reason) => tracing::warn!(
                 "the compactor stands down and applies no retention, because {reason}; set --compact.enable to run it \
                  anyway, or --compact.enable=false to silence this"

@@ -1,6 +1,10 @@
 //! Wiring of the process's own data: the bucket, the store gateway and the ingester.
 
-use super::{Build, labels, ownership::Tenure, translate};
+use super::{
+    Build, labels,
+    ownership::{Identity, Tenure},
+    translate,
+};
 use crate::{
     backup_guard::founding,
     data_format,
@@ -103,7 +107,9 @@ impl Build<'_> {
         local.bucket_shown = bucket.shown;
         if self.role.ingests() {
             let (is_ruler, default) = (settings.is_thanos_ruler(), self.default_tenant.clone());
-            let tenure = local.tenure.insert(Tenure::new(unmetered, founder));
+            let tenure = local
+                .tenure
+                .insert(Tenure::new(unmetered, founder, Identity::given(settings, env)?));
             let parts = ingester_parts(self.role, settings, &default, (gateway, tenure), env)?;
             if settings.is_thanos() && settings.exemplars_max == 0 {
                 tracing::warn!("exemplars are not stored, as in Thanos; remove --tsdb.max-exemplars=0 to keep them");

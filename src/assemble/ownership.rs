@@ -1,15 +1,22 @@
 //! Whether this node's installation owns its bucket, and so compacts it by default.
 //!
 //! The founder records the ID of its data directory, and then adds those of its ring and members. A node that knows any
-//! recorded ID belongs to the owner and adds its own, so ownership outlasts every single member.
+//! recorded ID belongs to the owner and adds its own, so ownership outlasts every single member. A separate compactor
+//! knows none of these IDs, so it can share an [`Identity`] with the nodes.
 
 use super::Build;
-use crate::{env::spawn, ops::agreement::has_explicit_compactor};
+use crate::{env::spawn, ops::agreement::has_explicit_compactor, settings::Settings};
+use anyhow::{Context as _, ensure};
 use membership::Membership;
-use model::{env::within, time::Timestamp};
+use model::{
+    env::{Env, Fs, within},
+    time::Timestamp,
+};
 use object_store::ObjectStore;
+use sha2::{Digest as _, Sha256};
 use std::{
     collections::BTreeSet,
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -18,7 +25,7 @@ use std::{
 };
 use storage::{
     block::BlockFormat,
-    bucket::{BucketError, Ownership, may_delete_blocks},
+    bucket::{Ownership, may_delete_blocks},
     compact::StandDown,
     gateway::Gateway,
 };
@@ -28,25 +35,63 @@ use tokio::sync::watch;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
+/// The file of `--compact.identity-file`. It is read each time, because certificates are renewed.
+#[derive(Clone)]
+pub(crate) struct Identity {
+    fs: Arc<dyn Fs>,
+    path: PathBuf,
+}
+
+impl Identity {
+    pub(crate) fn given(settings: &Settings, env: &Env) -> anyhow::Result<Option<Self>> {
+        let Some(path) = settings.compact.compact_identity_file.clone() else {
+            return Ok(None);
+        };
+        let identity = Self {
+            fs: env.fs.clone(),
+            path,
+        };
+        identity.id().map(|_| Some(identity))
+    }
+
+    fn id(&self) -> anyhow::Result<u64> {
+        let shown = || format!("--compact.identity-file {}", self.path.display());
+        let content = self.fs.read(&self.path).with_context(|| format!("read {}", shown()))?;
+        ensure!(!content.trim_ascii().is_empty(), "{} is empty", shown());
+        let hash = Sha256::digest(content.trim_ascii());
+        Ok(hash[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte)))
+    }
+
+    /// Whether the bucket has an owner that has not recorded this identity.
+    pub(crate) async fn is_stranger_to(&self, store: &dyn ObjectStore) -> anyhow::Result<bool> {
+        let (id, owner) = (self.id()?, Ownership::read(store).await?.owner);
+        Ok(owner.is_some_and(|ids| !ids.contains(&id)))
+    }
+}
+
 /// What a node knows about the users of its bucket.
 pub(super) struct Tenure {
     /// The bucket without its metrics, in which the refusal of a probe would count as a failure.
     store: Arc<dyn ObjectStore>,
     /// The ID under which the data directory founds a bucket, if it may.
     founder: Option<u64>,
+    identity: Option<Identity>,
     is_owner: watch::Sender<bool>,
     is_read_by_thanos: AtomicBool,
+    keeps_copy_labels: AtomicBool,
     /// Whether the bucket was found to be in use, without an owner.
     is_occupied: AtomicBool,
     has_deleted: AtomicBool,
 }
 
 impl Tenure {
-    pub(super) fn new(store: Arc<dyn ObjectStore>, founder: Option<u64>) -> Arc<Self> {
+    pub(super) fn new(store: Arc<dyn ObjectStore>, founder: Option<u64>, identity: Option<Identity>) -> Arc<Self> {
         Arc::new(Self {
             store,
             founder,
+            identity,
             is_owner: watch::Sender::new(false),
+            keeps_copy_labels: false.into(),
             is_read_by_thanos: false.into(),
             is_occupied: false.into(),
             has_deleted: false.into(),
@@ -55,6 +100,12 @@ impl Tenure {
 
     pub(super) fn is_read_by_thanos(&self) -> bool {
         self.is_read_by_thanos.load(Ordering::Relaxed)
+    }
+
+    /// Whether a default compactor must keep the `replica` label. Without `--query.replica-label`, which a single copy
+    /// does not call for, Thanos would count both a merged block that lacks the label and the blocks that it replaces.
+    pub(super) fn keeps_copy_labels(&self) -> bool {
+        self.keeps_copy_labels.load(Ordering::Relaxed)
     }
 
     /// Waits until this node belongs to the owner.
@@ -77,7 +128,7 @@ impl Tenure {
     }
 
     /// Reads the records, and brings them up to date.
-    async fn refresh(&self, member: &Membership, gateway: &Gateway, duty: Duty) -> Result<(), BucketError> {
+    async fn refresh(&self, member: &Membership, gateway: &Gateway, duty: Duty) -> anyhow::Result<()> {
         let store = &*self.store;
         let mut ownership = Ownership::read(store).await?;
         if let (None, Some(id), false) = (&ownership.owner, self.founder, self.is_occupied.load(Ordering::Relaxed)) {
@@ -87,7 +138,8 @@ impl Tenure {
         }
         self.is_read_by_thanos
             .store(ownership.is_read_by_thanos, Ordering::Relaxed);
-        let own = member.installation_ids();
+        let mut own = member.installation_ids();
+        own.extend(self.identity.as_ref().map(Identity::id).transpose()?);
         let known = BTreeSet::from_iter(own.iter().copied().chain(member.disk_ids()).chain(self.founder));
         let is_ours =
             |ids: &&BTreeSet<u64>| !ids.is_disjoint(&known) || (ids.is_empty() && duty.may_own && !known.is_empty());
@@ -97,12 +149,16 @@ impl Tenure {
         if is_for_thanos && !ownership.is_read_by_thanos {
             Ownership::add_thanos(store).await?;
         }
+        let is_for_thanos =
+            (is_for_thanos || ownership.is_read_by_thanos) && duty.format != Some(BlockFormat::Columnar);
+        let (copies, _) = member.copies_and_nodes();
+        (self.keeps_copy_labels).store(is_for_thanos && copies <= 1, Ordering::Relaxed);
         // A bucket that has just been claimed is owned only once no other claim has replaced this one.
         self.is_owner.send_replace(recorded.is_some_and(|ids| !ids.is_empty()));
-        match recorded.is_some_and(|ids| ids.is_empty() || !own.is_subset(ids)) {
-            true => Ownership::set_owner(store, known).await,
-            false => Ok(()),
+        if recorded.is_some_and(|ids| ids.is_empty() || !own.is_subset(ids)) {
+            Ownership::set_owner(store, known).await?;
         }
+        Ok(())
     }
 }
 

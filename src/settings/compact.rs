@@ -19,6 +19,15 @@ pub struct CompactSettings {
     #[arg(long = "compact.enable", env = "NARTHEX_COMPACT_ENABLE", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub compact_enable: Option<bool>,
 
+    /// A file whose content only this installation has, such as its TLS certificate. Nodes record its hash in a bucket
+    /// that they own, and an explicit compactor stands down in a bucket that has another owner
+    #[arg(
+        long = "compact.identity-file",
+        env = "NARTHEX_COMPACT_IDENTITY_FILE",
+        value_name = "FILE"
+    )]
+    pub(crate) compact_identity_file: Option<std::path::PathBuf>,
+
     /// Format of the blocks whose 2-day range is over; with columnar, existing blocks are converted too.
     /// Default: columnar in a bucket that Narthex founded and Thanos does not use, otherwise thanos
     #[arg(

@@ -107,6 +107,12 @@ impl Pass {
             tracing::warn!("--{flag} has no effect without --wait; `narthex tools bucket verify --deep` verifies once");
         }
         let store = unless_backup(self.open_bucket(env)?.store);
+        if let Some(identity) = crate::assemble::Identity::given(&self.settings, env)? {
+            anyhow::ensure!(
+                !identity.is_stranger_to(&*store).await?,
+                storage::compact::StandDown::OtherOwner
+            );
+        }
         let mut compactor = Compactor::new(env.clone(), store.clone(), settings, &mut Registry::default());
         if self.dry_run {
             let steps = compactor.preview().await?;

@@ -11,6 +11,6 @@ spec:
   selector:
     matchLabels: {{ include "narthex.selector" (list . "compact") }}
   template:
-    {{- include "narthex.pod" (set $pod "args" (list "compact" "--wait")) | nindent 4 }}
+    {{- include "narthex.pod" (set $pod "args" (list "compact" "--wait" "--compact.identity-file=/etc/narthex/tls/tls.crt")) | nindent 4 }}
   {{- include "narthex.claim" .Values.compact.storage | nindent 2 }}
 {{- end }}

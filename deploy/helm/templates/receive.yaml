@@ -12,6 +12,7 @@
 - --grpc.address=127.0.0.1:10901
 - --compact.enable={{ .Values.compact.enabled }}
 {{- end }}
+- --compact.identity-file=/etc/narthex/tls/tls.crt
 - --limits.file=/etc/narthex/config/limits.yml
 {{- if .Values.backup.schedule }}
 - --web.enable-admin-api

@@ -82,7 +82,7 @@
 {{- if pick .Values.auth.tokens "operator" "monitor" }}
 {{- fail "the chart defines the tokens operator and monitor; choose another name" }}
 {{- end }}
-{{- $owned := `^(data\.dir|(http|grpc)\.address|(web|grpc)\.config.*|objstore\..*|cluster\.(join|advertise|zone|replication-factor)|limits\.file|compact\.enable|web\.route-prefix|shutdown-delay)$` }}
+{{- $owned := `^(data\.dir|(http|grpc)\.address|(web|grpc)\.config.*|objstore\..*|cluster\.(join|advertise|zone|replication-factor)|limits\.file|compact\.(enable|identity-file)|web\.route-prefix|shutdown-delay)$` }}
 {{- $setBy := dict "rule.tenant-dir" .Values.rules "web.enable-admin-api" .Values.backup.schedule "alertmanagers.url" .Values.alertmanagers }}
 {{- $settings := dict }}
 {{- include "narthex.flatten" (list $settings "" .Values.settings) }}

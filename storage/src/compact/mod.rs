@@ -111,7 +111,12 @@ impl Compactor {
         result
     }
 
-    /// Takes the place of a pass that a default compactor must not make.
+    /// Changes [`CompactorSettings::keeps_copy_labels`] for the next passes.
+    pub fn keep_copy_labels(&mut self, keeps: bool) {
+        self.settings.keeps_copy_labels = keeps;
+    }
+
+    /// Takes the place of a pass that the compactor must not make.
     pub fn stand_down(&mut self, reason: StandDown) -> Report {
         let report = Report {
             stood_down: Some(reason),

@@ -10,12 +10,15 @@ use ulid::Ulid;
 /// How long a block from another compactor counts as recent.
 const RECENT_WORK_MS: i64 = 24 * 3_600_000;
 
-/// Why a default compactor does nothing.
+/// Why a compactor does nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StandDown {
     /// The bucket has no owner, or another one.
     #[error("this installation did not found the bucket")]
     NotOwner,
+    /// The owner has not recorded the identity that this compactor was given.
+    #[error("another installation owns the bucket")]
+    OtherOwner,
     /// A compactor that an operator has asked for has posted a notice.
     #[error("another compactor runs on the bucket")]
     ExplicitCompactor,

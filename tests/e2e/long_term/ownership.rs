@@ -94,6 +94,53 @@ fn founder_compacts_to_columns_and_yields_to_an_explicit_compactor_but_not_to_a_
 }
 
 #[test]
+fn explicit_compactor_with_an_identity_works_unless_another_installation_owns_the_bucket() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let site = Site::new(dir.path(), "site")?;
+    let identity = |name: &str, content: &str| {
+        std::fs::write(dir.path().join(name), content).unwrap();
+        format!("--compact.identity-file={}", dir.path().join(name).display())
+    };
+    let compactor = |name: &str| {
+        std::fs::create_dir(dir.path().join(name))?;
+        let mut launch = Launch::narthex(&dir.path().join(name))?.with(&site.flag("objstore"));
+        let words = ["compact", "--wait", "--wait-interval=200ms", "--consistency-delay=0s"];
+        launch.arguments.splice(0..0, words.map(String::from));
+        anyhow::Ok(launch.with(&identity(&format!("{name}.crt"), name)))
+    };
+    let first = compactor("first")?.start()?;
+    await_text(
+        &first,
+        "/metrics",
+        "narthex_compact_last_progress_timestamp_seconds 0\n",
+        false,
+    )?;
+    await_standing_down(&first, false)?;
+    first.terminate(TIMEOUT)?;
+
+    let node = launch(&site, dir.path(), "node")?.with("--compact.enable=false");
+    let node = node.with(&identity("node.crt", "own\n")).start()?;
+    upload(&node, 40)?;
+    let stranger = compactor("stranger")?.with("--retention=7d").start()?;
+    let single = launch(&site, dir.path(), "single")?.with("--compact.enable");
+    let single = single
+        .with("--retention=7d")
+        .with(&identity("single.crt", "single"))
+        .start()?;
+    await_standing_down(&stranger, true)?;
+    await_standing_down(&single, true)?;
+    await_blocks(&site, 1, 1)?;
+    let own = compactor("own")?.start()?;
+    await_blocks(&site, 3, 2)?;
+
+    // A renewed certificate reaches the compactor first.
+    identity("own.crt", "renewed");
+    await_standing_down(&own, true)?;
+    identity("node.crt", "renewed");
+    await_standing_down(&own, false)
+}
+
+#[test]
 fn bucket_for_thanos_keeps_its_format_and_an_existing_one_is_left_alone_until_it_is_copied() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, existing, copy] = ["site", "existing", "copy"].map(|name| Site::new(dir.path(), name).unwrap());
@@ -105,6 +152,9 @@ fn bucket_for_thanos_keeps_its_format_and_an_existing_one_is_left_alone_until_it
     let node = founder.start()?;
     upload(&node, 80)?;
     await_blocks(&site, 6, 1)?;
+    for (_, meta) in site.live_blocks()? {
+        ensure!(meta["thanos"]["labels"]["replica"].is_string(), "{meta}");
+    }
     await_text(&node, "/api/v1/cluster/nodes", "columnar format would save", true)?;
 
     site.run("tools bucket replicate", &[&copy.flag("objstore-to")])?;

@@ -8,6 +8,9 @@ patches:
   - target: {kind: StatefulSet|Deployment, name: narthex-(receive|store|query)}
     patch: |
       - {op: add, path: /spec/template/spec/containers/0/args/-, value: --grpc.config.file=/etc/credentials/grpc.yml}
+  - target: {kind: StatefulSet, name: narthex-(receive|compact)}
+    patch: |
+      - {op: add, path: /spec/template/spec/containers/0/args/-, value: --compact.identity-file=/etc/credentials/tls.crt}
   - path: query.yaml
   # Service meshes and gateways take the protocol from here, or else from the port's name.
   - target: {kind: Service, name: narthex-(write|query|compact)}
