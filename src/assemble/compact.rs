@@ -259,7 +259,7 @@ impl Runner {
             }
             match (&self.condition, last.stood_down) {
                 (Condition::Owner(tenure, _), Some(StandDown::NotOwner)) => {
-                    drop(within(&*clock, interval, tenure.gained()).await);
+                    within(&*clock, interval, tenure.gained()).await;
                 }
                 _ => clock.sleep(interval).await,
             }

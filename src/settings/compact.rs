@@ -26,7 +26,7 @@ pub struct CompactSettings {
         env = "NARTHEX_COMPACT_IDENTITY_FILE",
         value_name = "FILE"
     )]
-    pub(crate) compact_identity_file: Option<std::path::PathBuf>,
+    pub(crate) compact_identity_file: Option<PathBuf>,
 
     /// Format of the blocks whose 2-day range is over; with columnar, existing blocks are converted too.
     /// Default: columnar in a bucket that Narthex founded and Thanos does not use, otherwise thanos
