@@ -8,7 +8,7 @@ use model::{
     matcher::{MatchOp, Matcher},
     sample::SampleBuffer,
     select::{
-        BucketView, Catalog, CatalogBlock, LabelList, PushDown, ReadySet, Resolution, Select, SelectError,
+        BucketView, Catalog, CatalogBlock, LabelList, PushDown, PushedDown, ReadySet, Resolution, Select, SelectError,
         SelectRequest, Series, SeriesSet,
     },
     time::TimeRange,
@@ -78,13 +78,13 @@ impl Select for Peer<'_> {
         &'a self,
         request: &'a SelectRequest,
         work: &'a PushDown,
-    ) -> BoxFuture<'a, Result<Option<Box<dyn SeriesSet>>, SelectError>> {
+    ) -> BoxFuture<'a, Result<PushedDown, SelectError>> {
         Box::pin(async {
             if let Some(aggregation) = &work.aggregation {
                 *self.task.lock() = aggregation.task().unwrap().to_vec();
                 aggregation.add_partial(self.partial)?;
             }
-            self.select(request.clone()).await.map(Some)
+            self.select(request.clone()).await.map(PushedDown::Series)
         })
     }
 

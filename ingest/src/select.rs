@@ -20,7 +20,7 @@ use crate::state::{
 
 use futures::future::BoxFuture;
 use head::HeadSeries;
-use join::IdentityJoin;
+use join::SkipDamaged;
 use model::{
     error::{ErrorKind::HandedOver, Warning},
     matcher::{Matcher, Pace},
@@ -39,7 +39,7 @@ use std::{
 };
 use storage::{
     block::extras::{MetadataSet, holding_exemplars, matches_any, merge_exemplars},
-    merge::hash_join::JOINED_SERIES_MAX,
+    merge::hash_join::HashJoin,
 };
 use tokio::task::yield_now;
 
@@ -132,7 +132,7 @@ impl TenantSelect {
         let (blocks, pin) = self.requested_blocks(&request)?;
         if !blocks.is_empty() && !request.sorted {
             let joined = self.join(&request, self.core.env.rng.next_u64(), &blocks, &pin).await?;
-            if joined.table_max() <= JOINED_SERIES_MAX {
+            if joined.fits() {
                 return Ok(Box::new(joined));
             }
         }
@@ -168,10 +168,10 @@ impl TenantSelect {
         key: u64,
         blocks: &[Arc<LocalBlock>],
         pin: &Arc<Pin>,
-    ) -> Result<IdentityJoin, SelectError> {
+    ) -> Result<HashJoin<SkipDamaged>, SelectError> {
         let head = HeadSeries::identified(&self.core, &self.tenant, request, pin, key).await?;
         let lost = self.warnings(request);
-        IdentityJoin::new(head, blocks, request, key, lost).await
+        join::join(head, blocks, request, key, lost).await
     }
 
     async fn names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Result<LabelList, SelectError> {

@@ -12,7 +12,7 @@ use model::{
     matcher::{Matcher, Pace},
     metadata::Metadata,
     select::{
-        ExemplarSeries, FirstTexts, LabelList, LabelQuery, Layer, Listed, PushDown, Select, SelectRequest,
+        ExemplarSeries, FirstTexts, LabelList, LabelQuery, Layer, Listed, PushDown, PushedDown, Select, SelectRequest,
         SelectResult, Series, SeriesSet, map_batches,
     },
     time::TimeRange,
@@ -74,9 +74,9 @@ impl Layer for Restricted {
     }
 
     /// Relies on the added matchers alone, since partial aggregates no longer have the labels to check.
-    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<PushedDown> {
         let [matchers] = self.selector.alternatives() else {
-            return Ok(None);
+            return Ok(PushedDown::Declined);
         };
         let mut request = request.clone();
         request.matchers.extend_from_slice(matchers);

@@ -15,8 +15,8 @@ use model::{
     matcher::{MatchOp, Matcher},
     quota::{self, Hold},
     select::{
-        LabelList, LabelQuery, Layer, PushDown, ReadySet, Samples, Select, SelectError, SelectRequest, SelectResult,
-        Series, SeriesSet, SetLayer,
+        LabelList, LabelQuery, Layer, PushDown, PushedDown, ReadySet, Samples, Select, SelectError, SelectRequest,
+        SelectResult, Series, SeriesSet, SetLayer,
     },
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -148,7 +148,7 @@ impl Layer for AsClassic {
     }
 
     /// Other processes know nothing of the conversion, so they get the work only if there is nothing to convert.
-    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<PushedDown> {
         let Some((matchers, converter)) = native_selector(&request.matchers) else {
             return self.inner.select_distributed(&tolerant(request.clone()), work).await;
         };
@@ -156,7 +156,7 @@ impl Layer for AsClassic {
             .inner
             .label_values(METRIC_NAME.to_owned(), matchers, request.needed(), 1);
         if names.await? != LabelList::default() || !self.is_spelled(request, &converter).await? {
-            return Ok(None);
+            return Ok(PushedDown::Declined);
         }
         self.inner.select_distributed(request, work).await
     }

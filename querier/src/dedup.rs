@@ -24,7 +24,7 @@ use model::{
     metadata::Metadata,
     select::{
         Deduplication, ExemplarSeries, Hints, JoinReplicas, LabelList, LabelQuery, Layer, Listed, Margin, PushDown,
-        Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer,
+        PushedDown, Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer,
     },
     time::TimeRange,
 };
@@ -198,9 +198,9 @@ impl Layer for Read {
         self.whole(set, &request.hints)
     }
 
-    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<PushedDown> {
         if work.deduplication.is_some() {
-            return Ok(None);
+            return Ok(PushedDown::Declined);
         }
         let mut work = work.clone();
         // Other processes do not learn of a bitwise operator, so they must send their downsampled series.
@@ -208,9 +208,7 @@ impl Layer for Read {
         work.estimates = estimates.map(|downsampling| downsampling as _);
         if self.replica_labels.is_empty() {
             let set = self.inner.select_distributed(request, &work).await?;
-            return set
-                .map(|set| self.whole(self.projected(set, request), &request.hints))
-                .transpose();
+            return set.try_map(|set| self.whole(self.projected(set, request), &request.hints));
         }
         let mut replicas = self.replicas_of(request);
         if let Some(names) = &mut replicas.hints.labels {
@@ -224,7 +222,7 @@ impl Layer for Read {
         let set = self
             .of_any_replica(self.inner.select_distributed(&replicas, &work))
             .await?;
-        set.map(|set| self.whole(set, &request.hints)).transpose()
+        set.try_map(|set| self.whole(set, &request.hints))
     }
 
     async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {

@@ -13,14 +13,14 @@ pub(crate) use estimate::{needs_raw, needs_spread, shows_peaks_of_newest, tolera
 use estimate::Method;
 use model::{
     sample::SampleBuffer,
-    select::{Chunk, Hints, Reading, Resolution, Samples, SelectError, WindowReader, WindowedSamples},
+    select::{Chunk, Hints, PieceReader, Reading, Resolution, Samples, SelectError, WindowReader, WindowedSamples},
     time::{TimeRange, Timestamp},
 };
 use narrow::{NarrowReader, Selector};
 use std::sync::{Arc, OnceLock};
 use storage::{
     chunk::{
-        ChunkError, ChunkSamples, encode_samples, stored_chunks,
+        ChunkError, ChunkSamples, decoded_bytes, encode_samples, sample_count, stored_chunks,
         windows::{resolution_of, with_neighbours},
     },
     downsample::{Overlapping, Projection, Resolved, Spacing},
@@ -233,7 +233,10 @@ impl Samples for View {
         (source.purpose.on_use)(Usage {
             resolution: used.map(|(_, resolution)| resolution).max().unwrap_or(0),
             is_uncertain: resolved.uncertain().iter().any(|span| span.overlaps(range)),
-            lacks_samples: (source.purpose.needs_samples(&raw)).is_some_and(|needed| has_windows(resolved, needed)),
+            lacks_samples: (source.purpose.needs_samples(&raw)).is_some_and(|needed| {
+                let needed = needed.intersect(range);
+                !needed.is_empty() && has_windows(resolved, needed)
+            }),
         });
         Ok(())
     }
@@ -276,6 +279,28 @@ impl Samples for Downsampled {
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
         self.current().chunks()
+    }
+
+    /// A counter's running total starts anew with each read.
+    fn pieces(&self, range: TimeRange) -> Option<PieceReader<'_>> {
+        self.source.is_raw().then(|| self.source.raw.pieces(range))?
+    }
+
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        if self.source.is_raw() {
+            return self.source.raw.for_each_size(visit);
+        }
+        for chunk in self.source.stored.iter().flatten() {
+            let span = match self.selector.is_like_thanos {
+                true => TimeRange::ALL,
+                false => with_neighbours(TimeRange::new(chunk.min_time, chunk.max_time), self.resolution),
+            };
+            let points = sample_count(chunk.encoding, &chunk.data).map_or(0, usize::from);
+            visit(
+                span,
+                decoded_bytes(chunk.encoding, &chunk.data) + points * size_of::<point::Point>(),
+            );
+        }
     }
 
     fn windowed(&self) -> Option<&dyn WindowedSamples> {

@@ -1,6 +1,6 @@
 //! Queries several sources at the same time and merges their responses.
 //!
-//! The node builds one over its head, its bucket and the other nodes. `plan` chooses how each selector is read. A failure
+//! The node builds one over its head, its bucket and the other nodes. `read` plans and runs the read of a selector. A failure
 //! is never silent: the read fails or carries a warning that names the source, unless the completeness rule finds that
 //! other sources make up for it. A slow source that the rule can do without is not waited for.
 
@@ -20,6 +20,7 @@ mod pushdown;
 mod lookup;
 mod served;
 mod replicas;
+mod read;
 
 pub use completeness::{FailureTolerance, Partners, Zone};
 pub use pushdown::Scans;
@@ -30,8 +31,6 @@ use crate::{
     downsampled::NEVER_DOWNSAMPLED_MS,
     merge::{OnFailure as _, stragglers::await_responses},
     metrics::SourceMetrics,
-    replica_labels::{self, ReplicaLabels},
-    settings::Dedup,
 };
 use assignment::{Peer, Topology};
 use failures::{Failures, Selection};
@@ -42,17 +41,15 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        DistributedSource, ExemplarSeries, IdentifiedSet, JoinReplicas, LabelList, LabelQuery, Listed, Pending,
-        PushDown, ReadySet, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet,
-        map_batches,
+        DistributedSource, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, Pending, PushDown, PushedDown,
+        Resolution, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
 };
 use observed::Trace;
-use plan::{Read, ReadPlan};
+use plan::Read;
 use prometheus_client::registry::Registry;
-use pushdown::aggregation;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -461,120 +458,6 @@ struct TenantFanout {
 }
 
 impl TenantFanout {
-    /// Plans and reads a selector. With `work`, it returns `None` if push-down is not possible; the caller then repeats
-    /// the call without `work`.
-    async fn read(
-        &self,
-        request: &SelectRequest,
-        work: Option<&PushDown>,
-    ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
-        let offered = work.and_then(aggregation);
-        let read = Read {
-            aggregated: offered.map(|_| selector_hash(&request.matchers)),
-            ..self.read_of(request, work.is_some())
-        };
-        let mut failures = self.failures_of(&request.matchers, request.needed())?;
-        let (catalogs, sessions) = match self.needs_catalogs(read) {
-            true => Some(
-                self.fetch_catalogs(request, self.likely_scans(read, work), offered.is_some(), &mut failures)
-                    .await?,
-            )
-            .unzip(),
-            false => (None, None),
-        };
-        let (plan, sessions) = (plan::plan(read, catalogs)?, sessions.unwrap_or_default());
-        // Push-down is not possible, so let the caller repeat the read without it. But if the sources' block lists were
-        // already fetched, continue with this plan, to avoid fetching them twice.
-        if work.is_some() && !matches!(plan, ReadPlan::PushDown(_)) && sessions.iter().all(Option::is_none) {
-            self.trace
-                .abandon(work.and_then(|work| work.obstacle).unwrap_or(obstacles::NO_SOURCE));
-            return Ok(None);
-        }
-        if let (ReadPlan::PushDown(assignment), Some(work)) = (&plan, work)
-            && !self.trace.is_plan_only()
-            && pushdown::divide(work, &assignment.boundaries)
-        {
-            self.trace.mark_divided();
-            return Ok(Some(Box::new(ReadySet::new(Vec::new(), Vec::new()))));
-        }
-        self.record(&plan);
-        if !self.topology.is_local() && self.trace.lacks_obstacle() {
-            let obstacle = obstacles::of_plan(&plan, work, self.options.scans.is_some());
-            obstacle
-                .into_iter()
-                .for_each(|obstacle| self.trace.add_obstacle(obstacle));
-        }
-        if self.trace.is_plan_only() {
-            return Ok(Some(Box::new(ReadySet::new(Vec::new(), failures.warnings()))));
-        }
-        let replicas = work.and_then(|work| work.deduplication.clone());
-        // Request sorted series for deduplication, because their order decides which HA replica is preferred.
-        let ordered = SelectRequest {
-            sorted: request.sorted || replicas.is_some(),
-            ..request.clone()
-        };
-        let set = match plan {
-            ReadPlan::Direct => self.read_first(&ordered, self.failures(request.needed())?).await?,
-            ReadPlan::HashJoin => self.join(&ordered).await?,
-            ReadPlan::SortedMerge(assignment) => {
-                drop(sessions);
-                self.merge_sorted(&ordered, &assignment, failures).await?
-            }
-            ReadPlan::PushDown(assignment) => {
-                match (self.push_down(request, work, &assignment, (failures.clone(), sessions))).await {
-                    Some(set) => return Ok(Some(set)),
-                    None if work.is_some() => return Ok(None),
-                    None => {
-                        self.trace.add_plan("sorted merge");
-                        self.merge_sorted(&ordered, &assignment, failures).await?
-                    }
-                }
-            }
-        };
-        let set = match work.and_then(|work| work.count_bytes.clone()) {
-            Some(count) => map_batches(set, move |batch| count(stored_bytes(&batch)?).map(|()| batch)),
-            None => set,
-        };
-        Ok(Some(match replicas {
-            Some(how) => {
-                let names = replica_labels::in_use(self, request, &how.labels).await;
-                let alone = |join: &JoinReplicas, Series { labels, samples }| Series {
-                    labels,
-                    samples: join(vec![samples]),
-                };
-                if names.is_empty() {
-                    map_batches(set, move |batch| {
-                        Ok(batch.into_iter().map(|series| alone(&how.join, series)).collect())
-                    })
-                } else {
-                    let labels = ReplicaLabels::new(names, Dedup::named(how.algorithm).unwrap_or_default());
-                    (labels.regroup(false).joining(move |parts| (how.join)(parts))).apply(set, request)
-                }
-            }
-            None => set,
-        }))
-    }
-
-    /// Calls [`Self::read`], and records a trace if the query asked for an explanation.
-    async fn read_traced(
-        &self,
-        request: &SelectRequest,
-        work: Option<&PushDown>,
-    ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
-        let mut traced = self.clone();
-        if !self.options.is_nested {
-            let names = self.sources.iter().map(|source| &source.name);
-            traced.trace =
-                match work.and_then(|work| Trace::resume(&self.tenant, request, work.whole_range?, names.clone())) {
-                    Some(trace) => trace,
-                    None => Trace::begin((&self.tenant, request, self.resolution), names)?,
-                };
-        }
-        let total = traced.trace.total();
-        let set = total.run(Box::pin(traced.read(request, work))).await?;
-        Ok(set.map(|set| total.set(set)))
-    }
-
     fn read_of<'a>(&'a self, request: &'a SelectRequest, allows_push_down: bool) -> Read<'a> {
         let is_old = |scans: &Arc<Scans>| request.range.min < scans.clock().now().saturating_sub(NEVER_DOWNSAMPLED_MS);
         Read {
@@ -583,26 +466,13 @@ impl TenantFanout {
             resolution: self.resolution.for_selector(&request.hints),
             allows_push_down,
             aggregated: None,
+            repeats: &[],
             is_old: self.options.scans.as_ref().is_some_and(is_old),
         }
     }
 
     fn needs_catalogs(&self, read: Read<'_>) -> bool {
         self.options.scans.is_some() && read.needs_catalogs()
-    }
-
-    fn record(&self, plan: &ReadPlan) {
-        self.trace.add_plan(plan.name());
-        match plan {
-            ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment) => {
-                for input in &assignment.inputs {
-                    (self.trace.source(input.source)).update(|cost| cost.blocks += input.blocks.len() as u64);
-                }
-            }
-            ReadPlan::Direct | ReadPlan::HashJoin => {
-                (0..self.selects.len()).for_each(|source| self.trace.source(source).update(|_| {}));
-            }
-        }
     }
 
     /// Returns a sort key that ranks replicas: first this process, then replicas in its zone. Ties are broken by a hash
@@ -633,14 +503,6 @@ impl TenantFanout {
         let count = BTreeSet::from_iter(sources.clone().filter_map(zone_of)).len();
         let zone = first.and_then(zone_of).filter(|_| count >= copies);
         Vec::from_iter(sources.map(|source| Some(source) == first || (zone.is_some() && zone_of(source) == zone)))
-    }
-
-    /// Counts a read that failed and is repeated with a simpler plan.
-    fn count_fallback(&self, error: &SelectError) {
-        tracing::debug!(%error, "repeating a read");
-        if let Some(scans) = &self.options.scans {
-            scans.fallbacks.inc();
-        }
     }
 
     /// Calls every source concurrently. A source gives `None` if it fails or is too slow and the read may continue
@@ -725,10 +587,7 @@ pub(crate) fn stored_bytes(batch: &[Series]) -> Result<u64, SelectError> {
 
 impl Select for TenantFanout {
     fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        Box::pin(async move {
-            let set = self.read_traced(&request, None).await?;
-            Ok(set.expect("only a push-down is left to another call"))
-        })
+        Box::pin(async move { self.read_traced(&request, None).await.map(read::outcome_of_select) })
     }
 
     fn select_identified(&self, request: &SelectRequest, key: u64) -> Option<Pending<'_, Box<dyn IdentifiedSet>>> {
@@ -736,13 +595,9 @@ impl Select for TenantFanout {
         Some(Box::pin(self.select_origin(request.clone(), key)))
     }
 
-    fn select_distributed<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        work: &'a PushDown,
-    ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
+    fn select_distributed<'a>(&'a self, request: &'a SelectRequest, work: &'a PushDown) -> Pending<'a, PushedDown> {
         match self.topology.is_local() || self.options.scans.is_none() {
-            true => Box::pin(async { Ok(None) }),
+            true => Box::pin(async { Ok(PushedDown::Declined) }),
             false => Box::pin(async move {
                 // The series may be streamed later, so confirm now, with 0 bytes, that this read counts its bytes.
                 work.count_bytes.iter().try_for_each(|count| count(0))?;

@@ -6,8 +6,8 @@ use model::{
     matcher::{MatchOp, Matcher},
     metadata::Metadata,
     select::{
-        ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, ReadySet, Regroup, Resolution, Select,
-        SelectError, SelectRequest, SelectResult, SelectTenants, SeriesSet,
+        ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, PushedDown, ReadySet, Regroup, Resolution,
+        Select, SelectError, SelectRequest, SelectResult, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -159,9 +159,9 @@ impl Layer for Narrowed {
         Ok(change.apply(self.inner.select(sorted).await?, &request))
     }
 
-    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<PushedDown> {
         let Some(matchers) = self.rewrite(request.matchers.clone())?.filter(|_| !self.hides_tenant()) else {
-            return Ok(None);
+            return Ok(PushedDown::Declined);
         };
         // A dropped matcher may be part of an access selector, which can then be checked only on whole series.
         if let Change::Selector(labels) = &self.change
@@ -170,7 +170,7 @@ impl Layer for Narrowed {
                 .iter()
                 .any(|matcher| labels.get(&matcher.name).is_some())
         {
-            return Ok(None);
+            return Ok(PushedDown::Declined);
         }
         let request = SelectRequest {
             matchers,

@@ -10,6 +10,7 @@ mod recovery;
 mod ownership;
 mod export;
 mod whole_jobs;
+mod memory;
 mod model;
 mod cancellation;
 mod slo;

@@ -11,7 +11,7 @@ mod window;
 
 pub use distributed::{
     Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, DistributedSource, Estimates,
-    JoinReplicas, LabelQuery, Lineage, Offered, Origin, PushDown, Session,
+    JoinReplicas, LabelQuery, Lineage, Offered, Origin, PushDown, PushedDown, Session,
 };
 pub use first::FirstTexts;
 pub use inventory::{Contents, Listing, SeriesListing, Summary};
@@ -202,10 +202,26 @@ pub struct Chunk {
     pub data: Bytes,
 }
 
+/// Appends the next samples of a series, up to the given time, to a buffer. The last call names the end of the range.
+pub type PieceReader<'a> = Box<dyn FnMut(Timestamp, &mut SampleBuffer) -> Result<(), SelectError> + 'a>;
+
 /// The samples of one series, decoded on demand.
 pub trait Samples: Send + Sync {
     /// Appends the samples in `range` to `buffer`, sorted by time and without duplicate timestamps.
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError>;
+
+    /// Returns a reader whose pieces add up to the result of [`Self::read`], or `None` if `range` must be read at once.
+    fn pieces(&self, range: TimeRange) -> Option<PieceReader<'_>> {
+        let mut from = range.min;
+        Some(Box::new(move |until, buffer| {
+            let from = std::mem::replace(&mut from, until.saturating_add(1));
+            self.read(TimeRange::new(from, until), buffer)
+        }))
+    }
+
+    /// Calls `visit` with the bytes that decoding each chunk takes, and the time span whose reads decode it. A series
+    /// that must not be read in parts gives [`TimeRange::ALL`], and one of a few samples may give nothing.
+    fn for_each_size(&self, _visit: &mut dyn FnMut(TimeRange, usize)) {}
 
     /// Returns the chunks, sorted by start time. They may overlap and extend beyond the requested range.
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError>;
@@ -461,14 +477,10 @@ pub trait Select: Send + Sync {
         None
     }
 
-    /// Like an unsorted [`Self::select`], with `work` done by the processes that hold the series. `None` if this source
-    /// cannot do that now. After `None` or an error, the caller discards any partial results and uses [`Self::select`].
-    fn select_distributed<'a>(
-        &'a self,
-        _request: &'a SelectRequest,
-        _work: &'a PushDown,
-    ) -> BoxFuture<'a, Result<Option<Box<dyn SeriesSet>>, SelectError>> {
-        Box::pin(async { Ok(None) })
+    /// Like an unsorted [`Self::select`], with `work` done by the processes that hold the series. After an error, the
+    /// caller discards any partial results and uses [`Self::select`].
+    fn select_distributed<'a>(&'a self, _request: &'a SelectRequest, _work: &'a PushDown) -> Pending<'a, PushedDown> {
+        Box::pin(async { Ok(PushedDown::Declined) })
     }
 
     /// Returns the interface through which a querier divides a read among processes, or `None` if this source is always

@@ -26,13 +26,13 @@ mod part;
 pub(crate) mod partial;
 mod range;
 mod rank;
+mod runs;
 mod scalar;
 mod set;
 pub(crate) mod side;
 mod signatures;
 mod sort;
 mod sweep;
-mod windowed;
 
 use crate::{
     annotation::Annotations,
@@ -124,6 +124,8 @@ pub(crate) struct Evaluator<'a> {
 #[derive(Default)]
 pub(crate) struct Scratch {
     pub(crate) buffer: SampleBuffer,
+    /// The bytes that are charged for `buffer`, and their charge.
+    buffer_charge: (usize, Charge),
     pub(crate) notes: Annotations,
     /// Cached window positions, for functions that compute all steps in one pass.
     pub(crate) window_cache: sweep::WindowCache,
@@ -368,24 +370,6 @@ impl Evaluator<'_> {
     }
 }
 
-impl Shared<'_> {
-    /// Reads the samples of a series into `buffer` and prepares them for evaluation. Returns whether they may include
-    /// stale markers.
-    pub(crate) fn read(
-        &self,
-        selected: &Selected,
-        series: &Series,
-        buffer: &mut SampleBuffer,
-    ) -> Result<bool, QueryError> {
-        buffer.clear();
-        if let Some(next) = selected.next_after(series) {
-            next.samples.prefetch();
-        }
-        series.samples.read(selected.range, buffer)?;
-        Ok(clean(selected, buffer))
-    }
-}
-
 /// Returns the least number of columns over `grid` for a task that makes one cheap pass over their cells.
 fn columns_per_task(grid: Grid) -> usize {
     ((1 << 15) / grid.count.max(1)).clamp(1, PARALLEL_LABELS_CHUNK)
@@ -417,7 +401,7 @@ fn clean(selected: &Selected, buffer: &mut SampleBuffer) -> bool {
             }
         }
     }
-    if selected.stats_only {
+    if selected.stats_only && !buffer.histograms.is_empty() {
         strip_buckets(buffer);
     }
     any_nan || !buffer.histograms.is_empty()
@@ -427,7 +411,7 @@ fn clean(selected: &Selected, buffer: &mut SampleBuffer) -> bool {
 /// hint. Gauge histograms keep their buckets: their hint must stay `Gauge`, so counter functions need the buckets to
 /// detect resets.
 fn strip_buckets(buffer: &mut SampleBuffer) {
-    let mut before: Option<Arc<Histogram>> = None;
+    let (mut before, mut stripped): (Option<Arc<Histogram>>, _) = (None, Arc::default());
     for sample in &mut buffer.histograms {
         let whole = sample.histogram.clone();
         if is_stale(whole.sum) {
@@ -435,6 +419,12 @@ fn strip_buckets(buffer: &mut SampleBuffer) {
         }
         if whole.reset_hint == ResetHint::Gauge {
             before = Some(whole);
+            continue;
+        }
+        // Thinned samples go on sharing a histogram.
+        if whole.reset_hint == ResetHint::NotReset && before.as_ref().is_some_and(|before| Arc::ptr_eq(before, &whole))
+        {
+            sample.histogram = Arc::clone(&stripped);
             continue;
         }
         let reset_hint = match (whole.reset_hint, &before) {
@@ -449,7 +439,8 @@ fn strip_buckets(buffer: &mut SampleBuffer) {
             sum: whole.sum,
             ..Histogram::default()
         };
-        sample.histogram = Arc::new(stats);
+        stripped = Arc::new(stats);
+        sample.histogram = Arc::clone(&stripped);
         before = Some(whole);
     }
 }

@@ -6,7 +6,7 @@ use futures::future::try_join4;
 use model::{
     external::{TENANT_LABEL, is_hidden},
     matcher::Matcher,
-    select::{LabelList, Layer, PushDown, Resolution, Select, SelectRequest, SelectResult, SelectTenants, SeriesSet},
+    select::{LabelList, Layer, PushDown, PushedDown, Resolution, Select, SelectRequest, SelectResult, SelectTenants},
     tenant::Tenant,
 };
 use std::{collections::BTreeSet, sync::Arc};
@@ -70,11 +70,11 @@ impl AllTenants {
 impl Layer for AllTenants {
     const PERMITS_PUSH_DOWN: bool = true;
 
-    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<PushedDown> {
         let stored = self.source.tenant_at(&Tenant::all(), self.resolution);
         match self.has_same_labels(&*stored, request).await {
             Ok(true) => stored.select_distributed(request, work).await,
-            Ok(false) | Err(_) => Ok(None),
+            Ok(false) | Err(_) => Ok(PushedDown::Declined),
         }
     }
 

@@ -7,7 +7,7 @@
 use super::Cluster;
 use crate::endpoint::Endpoint;
 use futures::future::{join, join_all};
-use model::select::{Layer, PushDown, Select, SelectRequest, SelectResult, SeriesSet};
+use model::select::{Layer, PushDown, PushedDown, Select, SelectRequest, SelectResult, SeriesSet};
 use proto::thanos::ReplicaLabels;
 use std::{collections::BTreeSet, sync::Arc};
 use tracing_mutex::parkinglot::Mutex;
@@ -124,7 +124,7 @@ impl Layer for Watched {
         join(self.0.select(request.clone()), self.1.check(&request)).await.0
     }
 
-    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<PushedDown> {
         join(self.0.select_distributed(request, work), self.1.check(request))
             .await
             .0

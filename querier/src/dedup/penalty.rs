@@ -121,6 +121,13 @@ impl Samples for PenaltySamples {
         Ok(chunks)
     }
 
+    /// The choice of replica depends on where a read starts, and each sample is copied twice.
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        for replica in &self.replicas {
+            replica.for_each_size(&mut |_, bytes| visit(TimeRange::ALL, 2 * bytes));
+        }
+    }
+
     fn held_bytes(&self) -> usize {
         self.replicas.iter().map(|part| part.held_bytes()).sum()
     }

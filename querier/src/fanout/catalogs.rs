@@ -48,6 +48,7 @@ impl TenantFanout {
         let mut catalogs = Catalogs {
             listed,
             is_narrowed: false,
+            lacks_bucket: false,
         };
         if !self.topology.is_local() {
             narrow(&mut catalogs, failures);
@@ -86,7 +87,7 @@ fn narrow(catalogs: &mut Catalogs, failures: &mut Failures) {
             catalog.bucket_blocks.clear();
             catalog.lineage.clear();
             catalog.warnings.retain(|warning| !status.warnings.contains(warning));
-            catalogs.is_narrowed = true;
+            (catalogs.is_narrowed, catalogs.lacks_bucket) = (true, true);
         }
     }
 }

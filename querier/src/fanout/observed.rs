@@ -1,5 +1,6 @@
 //! Records how each selector of one query is read. Other queries pay nothing for it.
 
+use super::plan::Repeat;
 use futures::future::BoxFuture;
 use model::{
     env::Clock,
@@ -53,6 +54,8 @@ pub(crate) struct ReadReport {
     pub(crate) plans: Vec<&'static str>,
     /// Why series of other processes were not aggregated there.
     pub(crate) obstacles: Vec<&'static str>,
+    /// Why the read was planned again, in order.
+    pub(crate) repeats: Vec<Repeat>,
     hints: Hints,
     progress: Progress,
     pub(crate) total: Cost,
@@ -153,6 +156,7 @@ impl Trace {
             resolution: resolution.for_selector(&request.hints),
             plans: Vec::new(),
             obstacles: Vec::new(),
+            repeats: Vec::new(),
             hints: request.hints.clone(),
             progress: Progress::Own,
             total: Cost::default(),
@@ -199,6 +203,23 @@ impl Trace {
         };
         let record = recorder.reads.lock().iter().find(is_whole).cloned();
         record.map(|record| Self(Some(record)))
+    }
+
+    /// Returns the record of the latest read of `request`.
+    pub(super) fn latest(tenant: &Tenant, request: &SelectRequest) -> Self {
+        let find = |recorder: &Arc<Recorder>| {
+            let selector = selectors_to_query(std::slice::from_ref(&request.matchers));
+            let is_same = |record: &&Arc<Record>| {
+                let report = record.report.lock();
+                (&report.selector, &report.tenant) == (&selector, tenant) && report.range.overlaps(request.needed())
+            };
+            recorder.reads.lock().iter().rfind(is_same).cloned()
+        };
+        Self(RECORDER.try_with(find).ok().flatten())
+    }
+
+    pub(super) fn add_repeat(&self, reason: Repeat) {
+        (self.0.iter()).for_each(|record| record.report.lock().repeats.push(reason));
     }
 
     pub(super) fn mark_divided(&self) {

@@ -1,6 +1,5 @@
 //! The reasons that a query's explanation gives for sending series instead of aggregating them where they are stored.
 
-use super::plan::ReadPlan;
 use model::select::PushDown;
 
 pub(super) const FAILED: &str = "the push-down failed, so the read was repeated";
@@ -9,12 +8,11 @@ pub(super) const DECLINED: &str = "a source sent its series, because they are sm
 pub(super) const FOREIGN: &str = "a source cannot aggregate, such as a Thanos component or a sidecar";
 pub(super) const NO_SOURCE: &str = "no source that can aggregate has data for this selector";
 
-/// Returns why other processes will aggregate nothing under `plan`, if that is known before the read.
-pub(super) fn of_plan(plan: &ReadPlan, work: Option<&PushDown>, is_enabled: bool) -> Option<&'static str> {
-    match (plan, work) {
+/// Returns why other processes will aggregate nothing, if that is known before the read.
+pub(super) fn before_read(work: Option<&PushDown>, is_enabled: bool) -> Option<&'static str> {
+    match work {
         _ if !is_enabled => Some("storeMatch[] or --query.distributed=false turns push-down off"),
-        (_, None) => Some("the querier must see each series, as with several tenants or several access selectors"),
-        (ReadPlan::PushDown(_), Some(work)) => work.obstacle,
-        (_, Some(work)) => work.obstacle.or(Some(NO_SOURCE)),
+        None => Some("the querier must see each series, as with several tenants or several access selectors"),
+        Some(work) => work.obstacle,
     }
 }

@@ -36,6 +36,38 @@ impl ReadPlan {
     }
 }
 
+/// Why a read is planned again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    /// A replica that was left out may have data of the tenant by now, so all are read.
+    TenantMoved,
+    /// The read needed a member that this process has only just discovered.
+    MemberDiscovered,
+    /// Rules out push-down.
+    PushDownFailed,
+    /// Rules out the hash join, because a source has no identities or the table would be too large.
+    NotJoinable,
+    /// A source did not deliver what was assigned to it. Blocks are assigned again only if new catalogs show a bucket
+    /// that has failed, and otherwise every source reads everything.
+    SourceFailed,
+    /// Rules out assigning blocks.
+    SourceFailedAgain,
+}
+
+impl Repeat {
+    /// The reason as a query's explanation gives it.
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Self::TenantMoved => "the tenant has moved to members that were not asked",
+            Self::MemberDiscovered => "a member was discovered during the read",
+            Self::PushDownFailed => "the push-down failed",
+            Self::NotJoinable => "the sources cannot be joined by hash, or have too many series for that",
+            Self::SourceFailed => "a source did not deliver the data that was assigned to it",
+            Self::SourceFailedAgain => "a source failed again, so every source read everything",
+        }
+    }
+}
+
 /// The outcome of asking a source for its catalog, the list of blocks that it would read.
 pub(super) enum Listed {
     Failed,
@@ -51,6 +83,8 @@ pub(super) struct Catalogs {
     pub(super) listed: Vec<Listed>,
     /// Whether blocks were removed from the sources' block lists because other sources have the same samples.
     pub(super) is_narrowed: bool,
+    /// Whether a failing bucket was left out for that reason.
+    pub(super) lacks_bucket: bool,
 }
 
 impl Catalogs {
@@ -75,13 +109,15 @@ pub(super) struct Read<'a> {
     pub(super) aggregated: Option<u64>,
     /// Whether the range reaches back far enough for downsampled data to exist.
     pub(super) is_old: bool,
+    /// Why earlier plans have failed.
+    pub(super) repeats: &'a [Repeat],
 }
 
 impl Read<'_> {
     /// Returns whether the plan depends on the sources' catalogs (the lists of blocks that they would read).
     pub(super) fn needs_catalogs(&self) -> bool {
         let Self { request, topology, .. } = self;
-        if !request.blocks.is_empty() {
+        if !request.blocks.is_empty() || self.repeats.contains(&Repeat::SourceFailedAgain) {
             return false;
         }
         match topology.is_local() {
@@ -90,6 +126,11 @@ impl Read<'_> {
             true => self.is_old && self.resolution.max_ms() > 0 && !request.labels_only && !topology.is_sole,
             false => self.allows_push_down || !topology.is_sole,
         }
+    }
+
+    /// Returns whether no repeat has ruled out push-down, as all do that follow it.
+    pub(super) fn permits_push_down(&self) -> bool {
+        self.repeats.is_empty()
     }
 
     /// Returns whether this is a series lookup with a large limit or none, in which several replicas would send the
@@ -104,11 +145,12 @@ impl Read<'_> {
 /// data.
 pub(super) fn plan(read: Read<'_>, catalogs: Option<Catalogs>) -> Result<ReadPlan, SelectError> {
     let Read { request, topology, .. } = read;
+    let catalogs = catalogs.filter(|catalogs| catalogs.lacks_bucket || !read.repeats.contains(&Repeat::SourceFailed));
     let assigned = catalogs.map(|catalogs| plan_by_catalogs(read, catalogs));
     Ok(match assigned.transpose()?.flatten() {
         Some(plan) => plan,
         None if topology.is_sole => ReadPlan::Direct,
-        None if topology.is_local() && topology.can_join(request) => ReadPlan::HashJoin,
+        None if topology.is_local() && topology.can_join(request) && read.repeats.is_empty() => ReadPlan::HashJoin,
         None => ReadPlan::SortedMerge(Assignment::everything(topology)),
     })
 }
@@ -143,7 +185,7 @@ fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<Rea
     let shares = assignment.inputs.iter().filter(|input| input.is_share);
     // To send downsampled series, a plain StoreAPI read is cheaper: it has only the aggregates that the function needs.
     let sends_windows = read.resolution.preferred_ms() > 0 && read.aggregated.is_none() && shares.clone().count() > 0;
-    if (read.allows_push_down || read.is_large_lookup()) && has_scans && !sends_windows {
+    if (read.allows_push_down || read.is_large_lookup()) && read.permits_push_down() && has_scans && !sends_windows {
         if read.aggregated.is_some() {
             let assigned = shares.flat_map(|input| &input.blocks).map(String::as_str).collect();
             assignment.boundaries = periods::boundaries(&offers, &assigned, request);
@@ -163,7 +205,8 @@ mod tests {
     ///
     /// Each letter of `sources` is one source: `h` this process's head, `b` its bucket, `m` a ring member, `s` a store
     /// gateway, `t` Thanos, `d` a member that is down. Letters of `options`: `u` unsorted, `p` push-down allowed, `l`
-    /// labels only, `f` a small limit, `w` downsampled data preferred, `a` an aggregation offered.
+    /// labels only, `f` a small limit, `w` downsampled data preferred, `a` an aggregation offered, `n` a
+    /// failing bucket left out. Digits are the reasons for earlier repeats.
     fn describe(sources: &str, options: &str) -> String {
         let peer = |(index, kind): (usize, char)| Peer {
             name: index.to_string().into(),
@@ -181,6 +224,17 @@ mod tests {
             limit: if options.contains('f') { 10 } else { 0 },
             ..SelectRequest::new(Vec::new(), TimeRange::ALL)
         };
+        let reasons = [
+            ('1', Repeat::PushDownFailed),
+            ('2', Repeat::NotJoinable),
+            ('3', Repeat::SourceFailed),
+            ('4', Repeat::SourceFailedAgain),
+        ];
+        let repeats = Vec::from_iter(
+            reasons
+                .into_iter()
+                .filter_map(|(digit, of)| options.contains(digit).then_some(of)),
+        );
         let read = Read {
             request: &request,
             topology: &topology,
@@ -188,6 +242,7 @@ mod tests {
             allows_push_down: options.contains('p'),
             aggregated: options.contains('a').then_some(0),
             is_old: true,
+            repeats: &repeats,
         };
         let listed = |kind| {
             let mut catalog = Box::<Catalog>::default();
@@ -205,7 +260,8 @@ mod tests {
         };
         let catalogs = read.needs_catalogs().then(|| Catalogs {
             listed: sources.chars().map(listed).collect(),
-            is_narrowed: false,
+            is_narrowed: options.contains('n'),
+            lacks_bucket: options.contains('n'),
         });
         let plan = plan(read, catalogs).unwrap();
         let (ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment)) = &plan else {
@@ -241,6 +297,11 @@ mod tests {
             ("hmm", "l", "push-down hmm"),
             ("hmm", "lf", "sorted merge hmm"),
             ("ss", "l", "sorted merge s"),
+            ("hmm", "l1", "sorted merge hmm"),
+            ("hb", "u2", "sorted merge hb"),
+            ("mss", "3", "sorted merge mss"),
+            ("mss", "l3n", "sorted merge ms"),
+            ("mss", "34n", "sorted merge mss"),
         ] {
             assert_eq!(describe(sources, options), expected, "{sources} {options}");
         }

@@ -7,5 +7,5 @@ mod window;
 mod coordinator;
 mod open;
 
-pub(super) use open::{aggregation, divide};
+pub(super) use open::{aggregation, periods};
 pub use worker::Scans;

@@ -3,17 +3,19 @@
 //! A read skips the replicas that have none of the tenant's data, and cannot query a member that this process has not
 //! discovered yet. Only the responses show whether either choice was out of date.
 
-use super::{Fanout, Groups, Source, TenantFanout};
+use super::{Fanout, Groups, Source, TenantFanout, observed::Trace, plan::Repeat};
 use futures::{FutureExt as _, future::select};
 use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        DistributedSource, ExemplarSeries, LabelList, Listed, Pending, PushDown, Select, SelectRequest, SeriesSet,
+        DistributedSource, ExemplarSeries, LabelList, Listed, Pending, PushDown, PushedDown, Select, SelectRequest,
+        SelectResult, SeriesSet,
     },
     time::TimeRange,
 };
 use std::{
+    collections::BTreeSet,
     pin::pin,
     sync::{Arc, OnceLock, atomic::Ordering},
 };
@@ -42,6 +44,14 @@ fn narrowed(all: &TenantFanout) -> Option<TenantFanout> {
     Some(some)
 }
 
+/// The sources that a call goes to.
+#[derive(Clone, Copy)]
+enum Scope {
+    /// Those that may have series of the tenant.
+    Involved,
+    All,
+}
+
 struct Replicas {
     fanout: Fanout,
     /// The sources that may have the tenant's data; `None` if all may.
@@ -63,42 +73,39 @@ impl Replicas {
         }
     }
 
-    /// Reads the sources that may have the tenant's data. Repeats the read with all sources if the responses show that
-    /// a skipped one may have some by now.
-    fn read<'a, T: Send + 'a>(
+    /// Makes `call` to the sources that may have the tenant's data, and repeats it as long as the responses show that
+    /// there are others. `request` is the selector that it reads, if any.
+    async fn read<'a, T>(
         &'a self,
-        call: impl Fn(&'a TenantFanout) -> Pending<'a, T> + Send + 'a,
-    ) -> Pending<'a, T> {
-        let Some(some) = self.some.as_ref().filter(|_| self.successor.get().is_none()) else {
-            return self.read_all(call);
-        };
-        Box::pin(async move {
-            let response = call(some).await;
-            let now = self.all.options.uninvolved(&self.all.tenant).unwrap_or_default();
-            if some.options.left_out.iter().all(|names| names.is_subset(&now)) && !self.discover().await {
-                return response;
+        mut scope: Scope,
+        request: Option<&SelectRequest>,
+        call: impl Fn(&'a TenantFanout) -> Pending<'a, T>,
+    ) -> SelectResult<T> {
+        let mut current = self;
+        loop {
+            while let Some(successor) = current.successor.get() {
+                current = successor;
             }
-            drop(response);
-            self.read_all(call).await
-        })
-    }
-
-    /// Reads all sources, and again each time that the read needs a member that was discovered only afterwards.
-    fn read_all<'a, T: Send + 'a>(
-        &'a self,
-        call: impl Fn(&'a TenantFanout) -> Pending<'a, T> + Send + 'a,
-    ) -> Pending<'a, T> {
-        if let Some(successor) = self.successor.get() {
-            return successor.read_all(call);
+            let sources = match (scope, &current.some) {
+                (Scope::Involved, Some(some)) => some,
+                _ => &current.all,
+            };
+            let response = call(sources).await;
+            let is_current = |left_out: &Arc<BTreeSet<String>>| {
+                left_out.is_subset(&sources.options.uninvolved(&sources.tenant).unwrap_or_default())
+            };
+            let reason = if !sources.options.left_out.iter().all(is_current) {
+                Repeat::TenantMoved
+            } else if current.discover().await {
+                Repeat::MemberDiscovered
+            } else {
+                return response;
+            };
+            scope = Scope::All;
+            if let Some(request) = request {
+                Trace::latest(&sources.tenant, request).add_repeat(reason);
+            }
         }
-        Box::pin(async move {
-            let response = call(&self.all).await;
-            if !self.discover().await {
-                return response;
-            }
-            drop(response);
-            self.read_all(call).await
-        })
     }
 
     /// If a read needed a member that it did not query, waits for the grace period for the fan-out to gain a replica.
@@ -132,15 +139,18 @@ impl Replicas {
 
 impl Select for Replicas {
     fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        self.read(move |sources| sources.select(request.clone()))
+        Box::pin(async move {
+            self.read(Scope::Involved, Some(&request), |sources| {
+                sources.select(request.clone())
+            })
+            .await
+        })
     }
 
-    fn select_distributed<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        work: &'a PushDown,
-    ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
-        self.read(|sources| sources.select_distributed(request, work))
+    fn select_distributed<'a>(&'a self, request: &'a SelectRequest, work: &'a PushDown) -> Pending<'a, PushedDown> {
+        Box::pin(self.read(Scope::Involved, Some(request), |sources| {
+            sources.select_distributed(request, work)
+        }))
     }
 
     fn distributed(&self) -> Option<&dyn DistributedSource> {
@@ -148,7 +158,9 @@ impl Select for Replicas {
     }
 
     fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        self.read(move |sources| sources.label_names(matchers.clone(), range, limit))
+        Box::pin(self.read(Scope::Involved, None, move |sources| {
+            sources.label_names(matchers.clone(), range, limit)
+        }))
     }
 
     fn label_values(
@@ -158,15 +170,19 @@ impl Select for Replicas {
         range: TimeRange,
         limit: usize,
     ) -> Pending<'_, LabelList> {
-        self.read(move |sources| sources.label_values(name.clone(), matchers.clone(), range, limit))
+        Box::pin(self.read(Scope::Involved, None, move |sources| {
+            sources.label_values(name.clone(), matchers.clone(), range, limit)
+        }))
     }
 
     fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        self.read(move |sources| sources.exemplars(selectors.clone(), range))
+        Box::pin(self.read(Scope::Involved, None, move |sources| {
+            sources.exemplars(selectors.clone(), range)
+        }))
     }
 
     /// Asks all sources, because metadata stays on whichever member received it.
     fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        self.read_all(move |sources| sources.metadata(family.clone()))
+        Box::pin(self.read(Scope::All, None, move |sources| sources.metadata(family.clone())))
     }
 }

@@ -1,85 +1,43 @@
 //! The sorted merge: sources stream their series in label order.
 //!
-//! Each source confirms that it read the blocks assigned to it. If a block was not read, a member has handed its data
-//! over to the bucket, or a failed source would fail the read, the read is repeated from every source. It continues
-//! after the last series that was returned.
+//! Each source confirms that it read the blocks assigned to it. The merge fails if a block was not read, or a member has
+//! handed its data over to the bucket.
 
 use super::{
     TenantFanout,
     assignment::{Assignment, Input},
     failures::Failures,
-    plan::{ReadPlan, plan},
 };
 use crate::merge::{MergedSet, OnFailure};
 use futures::future::{BoxFuture, join, try_join_all};
 use model::{
     error::Warning,
-    label::Labels,
     select::{Samples, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer},
 };
 
 type Opened = Result<Box<dyn SeriesSet>, SelectError>;
 
-/// Whether another source, or another way to read this one, may succeed.
-fn is_retryable(error: &SelectError) -> bool {
-    matches!(error, SelectError::Unavailable(_) | SelectError::Corrupt(_))
-}
-
 impl TenantFanout {
-    /// Opens the sorted merge for `assignment`. `failures` has the sources that already failed when asked for their
-    /// lists of blocks.
-    pub(super) async fn merge_sorted(
-        &self,
-        request: &SelectRequest,
-        assignment: &Assignment,
-        failures: Failures,
-    ) -> Opened {
-        if assignment.is_everything {
-            return self.merge_everything(request).await;
-        }
-        match self.merge(request, assignment, failures).await {
-            Ok(set) if self.topology.is_local() => Ok(set),
-            Ok(set) => {
-                let fallback = Some((self.clone(), request.clone()));
-                Ok(Resuming { fallback, last: None }.around(set))
-            }
-            Err(error) if is_retryable(&error) => self.repeat(request, &error).await,
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Merges all matching series of every source, without dividing blocks among the sources.
-    pub(super) async fn merge_everything(&self, request: &SelectRequest) -> Opened {
+    /// Merges all matching series of every source, without dividing blocks among the sources. With `needs_order`
+    /// the series are sorted even if the request does not ask for that.
+    pub(super) async fn merge_everything(&self, request: &SelectRequest, needs_order: bool) -> Opened {
         let failures = self.failures_of(&request.matchers, request.needed())?;
         let everything = Assignment::everything(&self.topology);
         // Only the full merge applies the rule that a store gateway has no vote if a receiver has a copy.
-        if self.topology.can_join(request) && !everything.inputs.iter().any(|input| input.is_share) {
+        if !needs_order && self.topology.can_join(request) && !everything.inputs.iter().any(|input| input.is_share) {
             return self.merge_unless_alone(request, failures).await;
         }
         self.merge(request, &everything, failures).await
     }
 
-    /// Repeats the read after `error`. If fetching the catalogs again shows a failed source, such as a gateway that
-    /// lost its bucket, the read is planned without it. Otherwise every source is read in full.
-    async fn repeat(&self, request: &SelectRequest, error: &SelectError) -> Opened {
-        self.count_fallback(error);
-        self.trace.add_plan("sorted merge of everything");
-        // Repeat in sorted order, because the caller relies on the order and a limit counts the series it has already
-        // received.
-        let request = &sorted(request);
-        let mut failures = self.failures_of(&request.matchers, request.needed())?;
-        if let Ok((catalogs, _)) = self.fetch_catalogs(request, None, false, &mut failures).await
-            && failures.left_out().next().is_some()
-            && let Ok(ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment)) =
-                plan(self.read_of(request, false), Some(catalogs))
-            && let Ok(set) = self.merge(request, &assignment, failures).await
-        {
-            return Ok(set);
-        }
-        self.merge_everything(request).await
-    }
-
-    async fn merge(&self, request: &SelectRequest, assignment: &Assignment, mut failures: Failures) -> Opened {
+    /// Opens the sorted merge for `assignment`. `failures` has the sources that already failed when asked for their
+    /// lists of blocks.
+    pub(super) async fn merge(
+        &self,
+        request: &SelectRequest,
+        assignment: &Assignment,
+        mut failures: Failures,
+    ) -> Opened {
         let (request, inputs) = (&sorted(request), &assignment.inputs);
         let open = async |input: &Input| {
             let mut set = self.open(input.source, input.request(request)).await?;
@@ -230,35 +188,5 @@ impl SetLayer for FirstSource {
 
     fn on_warnings(&self, inner: Vec<Warning>) -> Vec<Warning> {
         [self.0.warnings(), inner].concat()
-    }
-}
-
-/// A merge that, on a retryable error, repeats the read once and resumes after the last returned series.
-struct Resuming {
-    /// What is needed to repeat the read; `None` once it has been repeated.
-    fallback: Option<(TenantFanout, SelectRequest)>,
-    /// The last series that was returned.
-    last: Option<Labels>,
-}
-
-impl SetLayer for Resuming {
-    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
-        Some(match inner.next().await? {
-            Ok(mut batch) => {
-                let returned = batch.partition_point(|series| Some(&series.labels) <= self.last.as_ref());
-                batch.drain(..returned);
-                if let Some(series) = batch.last() {
-                    self.last = Some(series.labels.clone());
-                }
-                Ok(batch)
-            }
-            Err(error) => match self.fallback.take_if(|_| is_retryable(&error)) {
-                Some((fanout, request)) => fanout.repeat(&request, &error).await.map(|repeated| {
-                    *inner = repeated;
-                    Vec::new()
-                }),
-                None => Err(error),
-            },
-        })
     }
 }

@@ -18,6 +18,10 @@ fn plans(read: &ReadReport) -> String {
     read.plans.join(", then ")
 }
 
+fn repeats(read: &ReadReport) -> Value {
+    read.repeats.iter().map(|reason| reason.text()).collect()
+}
+
 fn with_cost(mut object: Value, cost: &Cost) -> Value {
     let members = json!({
         "seconds": cost.time.as_secs_f64(),
@@ -56,6 +60,7 @@ pub(super) fn selectors(reads: &[ReadReport]) -> Value {
             "end": read.range.max as f64 / 1000.0,
             "plan": plans(read),
             "notPushedDown": read.obstacles,
+            "repeats": repeats(read),
             "sources": Value::from_iter(sources),
         });
         with_cost(about, &read.total)
@@ -116,6 +121,7 @@ pub(super) fn analysis(query: &str, (stats, time): (&QueryStats, Duration), read
             "executionTime": format!("{:?}", read.total.time),
             "plan": plans(read),
             "notPushedDown": read.obstacles,
+            "repeats": repeats(read),
             "fanout": Value::from_iter(read.sources.iter().map(source)),
         });
         with_cost(about, &read.total)

@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 use model::{
     matcher::Matcher,
     select::{
-        Aggregation, ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, Select, SelectError,
+        Aggregation, ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, PushedDown, Select, SelectError,
         SelectRequest, SelectResult, Series, SeriesSet, SetLayer, map_batches,
     },
     time::TimeRange,
@@ -115,7 +115,7 @@ impl Layer for Counted {
         Ok(set)
     }
 
-    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<PushedDown> {
         let (counter, mut counted) = (self.counter(request), work.clone());
         if self.tally.measure == Measure::Bytes {
             let is_counted = Arc::new(AtomicBool::new(false));
@@ -126,7 +126,7 @@ impl Layer for Counted {
             }));
             return match self.inner.select_distributed(request, &counted).await? {
                 // The caller then discards the partial results, and selects the series.
-                Some(_) if !is_counted.load(Relaxed) => Err(SelectError::unavailable(
+                PushedDown::Series(_) if !is_counted.load(Relaxed) => Err(SelectError::unavailable(
                     "the source does not count the bytes of a push-down",
                 )),
                 set => Ok(set),
@@ -135,7 +135,7 @@ impl Layer for Counted {
         let count = |inner| Arc::new(CountedAggregation(inner, counter.clone())) as Arc<dyn Aggregation>;
         counted.aggregation = counted.aggregation.take().map(count);
         let set = self.inner.select_distributed(request, &counted).await?;
-        Ok(set.map(|set| counter.watch(set)))
+        set.try_map(|set| Ok(counter.watch(set)))
     }
 
     async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {

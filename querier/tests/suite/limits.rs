@@ -12,7 +12,7 @@ use model::{
     limits::{BlockedQuery, QueryLimitSource, QueryLimits},
     memory::{Budget, Consumer},
     quota::Quota,
-    select::{Layer, PushDown, Select, SelectError, SelectRequest, SelectResult, SelectTenants, SeriesSet},
+    select::{Layer, PushDown, PushedDown, Select, SelectError, SelectRequest, SelectResult, SelectTenants},
     tenant::Tenant,
 };
 use prometheus_client::{encoding::text::encode, registry::Registry};
@@ -252,12 +252,8 @@ async fn the_byte_limit_holds_for_a_source_that_does_not_count_its_push_down() {
             Ok(Arc::new(Memory::new().floats(&[("__name__", "up")], &[(NOW, 7.0)])))
         }
 
-        async fn on_push_down(
-            &self,
-            request: &SelectRequest,
-            _: &PushDown,
-        ) -> SelectResult<Option<Box<dyn SeriesSet>>> {
-            self.select(request.clone()).await.map(Some)
+        async fn on_push_down(&self, request: &SelectRequest, _: &PushDown) -> SelectResult<PushedDown> {
+            self.select(request.clone()).await.map(PushedDown::Series)
         }
     }
 

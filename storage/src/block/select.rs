@@ -351,6 +351,18 @@ impl Samples for BlockSamples {
         Ok(())
     }
 
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        // A damaged chunk is left out here, and fails the read.
+        for chunk in self
+            .chunks
+            .iter()
+            .filter_map(|reference| self.block.load(reference).ok())
+        {
+            let span = TimeRange::new(chunk.min_time, chunk.max_time);
+            visit(span, crate::chunk::decoded_bytes(chunk.encoding, &chunk.data));
+        }
+    }
+
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
         if !self.chunks.is_sorted_by(|a, b| a.max_time < b.min_time) {
             let mut samples = SampleBuffer::default();

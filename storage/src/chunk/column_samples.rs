@@ -60,6 +60,10 @@ impl Samples for ColumnSamples {
         self.stored.for_each_chunk(visit)
     }
 
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        self.stored.for_each_size(visit);
+    }
+
     fn resolution(&self) -> i64 {
         self.stored.resolution()
     }

@@ -1,7 +1,7 @@
 //! Implements `Samples` for chunks that are already in memory.
 
 use super::{
-    ChunkError, ENCODING_XOR, decode,
+    ChunkError, ENCODING_XOR, decode, decoded_bytes,
     downsampled::is_downsampled,
     series_decoder::{CHUNKS_MIN, SeriesDecoder},
     windows::resolution_of,
@@ -140,6 +140,13 @@ impl Samples for ChunkSamples {
     fn for_each_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
         self.chunks.iter().for_each(visit);
         Ok(())
+    }
+
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        for chunk in self.chunks.iter().filter(|chunk| !is_downsampled(chunk)) {
+            let span = TimeRange::new(chunk.min_time, chunk.max_time);
+            visit(span, decoded_bytes(chunk.encoding, &chunk.data));
+        }
     }
 
     fn resolution(&self) -> i64 {

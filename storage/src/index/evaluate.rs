@@ -223,6 +223,11 @@ impl Found<'_> {
         match (&mut self.ids, lists) {
             (None, lists) => self.ids = Some(union(lists, total)),
             (Some(ids), [list]) => list.retain(ids, true),
+            (Some(ids), lists) if ids.len().saturating_mul(lists.len()) < total => {
+                let mut unlisted = ids.clone();
+                lists.iter().for_each(|list| list.retain(&mut unlisted, false));
+                retain_sorted(ids, &unlisted, false);
+            }
             (Some(ids), lists) => {
                 let wanted = union(lists, total);
                 retain_sorted(ids, &wanted, true);

@@ -3,20 +3,159 @@
 //! All sources but one are loaded into a table, and the last is streamed and looked up in it. Unmatched entries follow
 //! at the end. The order is deterministic.
 
+use super::{MergedSamples, OnFailure};
+use futures::future::BoxFuture;
 use hashbrown::HashTable;
 use model::{
+    error::Warning,
     identity::Identity,
     label::Labels,
-    select::{Account, Samples, SelectError, Series},
+    select::{
+        Account, IdentifiedBatch, IdentifiedSet, Listing, Samples, SelectError, SelectRequest, Series, SeriesListing,
+        SeriesSet,
+    },
 };
 use std::sync::Arc;
+use tokio::task::yield_now;
 
 /// Above this many series in the table, callers should use the sorted merge if they can, since it needs less memory.
-pub const JOINED_SERIES_MAX: usize = 1 << 19;
+const JOINED_SERIES_MAX: usize = 1 << 19;
+
+/// The batch size for the series that are left in the table after the last source has ended.
+const BATCH_SERIES: usize = 256;
+
+/// The joined series of several sources, each returned once. It yields before each batch, because it may share a
+/// thread with writes.
+pub struct HashJoin<F> {
+    /// The sources in order of preference, each with the number by which `on_failure` knows it.
+    inputs: Vec<(usize, Box<dyn IdentifiedSet>)>,
+    /// The number of inputs that have ended.
+    ended: usize,
+    table: JoinTable,
+    on_failure: F,
+    /// The number of further series that the request's limit allows.
+    left: usize,
+    is_limited: bool,
+}
+
+impl<F: OnFailure> HashJoin<F> {
+    /// Joins `inputs`, which must have been selected without the limit of `request`. An input that fails contributes
+    /// the series that it has returned.
+    pub fn new(inputs: Vec<(usize, Box<dyn IdentifiedSet>)>, request: &SelectRequest, on_failure: F) -> Self {
+        Self {
+            inputs,
+            ended: 0,
+            table: JoinTable::counted(request.account.clone()),
+            on_failure,
+            left: if request.limit == 0 { usize::MAX } else { request.limit },
+            is_limited: request.limit > 0,
+        }
+    }
+
+    /// Returns whether the table will have at most half a million series.
+    pub fn fits(&self) -> bool {
+        let held = self.inputs.iter().rev().skip(1).map(|(_, set)| set.series_max());
+        held.fold(0, usize::saturating_add) <= JOINED_SERIES_MAX
+    }
+
+    async fn join_next(&mut self) -> Result<IdentifiedBatch, SelectError> {
+        loop {
+            yield_now().await;
+            let is_last = self.ended + 1 == self.inputs.len();
+            let Some((input, set)) = self.inputs.get_mut(self.ended) else {
+                let left = std::iter::from_fn(|| self.table.take_left()).take(BATCH_SERIES);
+                return Ok(left.map(|(identity, parts)| (identity, parts.into_series())).collect());
+            };
+            match set.next().await {
+                Some(Ok(batch)) if is_last && self.table.is_empty() => return Ok(batch),
+                Some(Ok(batch)) if is_last => {
+                    let complete = |(identity, series)| (identity, self.table.complete(identity, series));
+                    return Ok(batch.into_iter().map(complete).collect());
+                }
+                Some(Ok(batch)) => {
+                    hold(self.table.account.as_ref(), &batch)?;
+                    (batch.into_iter()).for_each(|(identity, series)| self.table.add(identity, series));
+                }
+                Some(Err(error)) => {
+                    self.ended += 1;
+                    self.on_failure.failed(*input, error)?;
+                }
+                None => self.ended += 1,
+            }
+        }
+    }
+
+    async fn next_batch(&mut self) -> Option<Result<IdentifiedBatch, SelectError>> {
+        if self.left == 0 {
+            return None;
+        }
+        // An error ends the stream.
+        let left = std::mem::take(&mut self.left);
+        let batch = self.join_next().await.map(|mut batch| {
+            batch.truncate(left);
+            self.left = left - batch.len();
+            (!batch.is_empty()).then_some(batch)
+        });
+        batch.transpose()
+    }
+}
+
+fn sorted_once<T: Ord>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut items = Vec::from_iter(items);
+    items.sort();
+    items.dedup();
+    items
+}
+
+impl<F: OnFailure> IdentifiedSet for HashJoin<F> {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<IdentifiedBatch, SelectError>>> {
+        Box::pin(self.next_batch())
+    }
+
+    fn series_max(&self) -> usize {
+        let coming = self.inputs[self.ended..].iter().map(|(_, set)| set.series_max());
+        coming.fold(self.table.len(), usize::saturating_add).min(self.left)
+    }
+
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn SeriesListing>> {
+        let inputs = self.inputs.iter_mut().filter(|_| !self.is_limited);
+        inputs.flat_map(|(_, set)| set.inventories(listing)).collect()
+    }
+
+    fn warnings(&self) -> Vec<Warning> {
+        let of_inputs = self.inputs.iter().flat_map(|(_, set)| set.warnings());
+        sorted_once(of_inputs.chain(self.on_failure.warnings()))
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        sorted_once(self.inputs.iter().flat_map(|(_, set)| set.blocks()))
+    }
+}
+
+impl<F: OnFailure> SeriesSet for HashJoin<F> {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        Box::pin(async {
+            let batch = self.next_batch().await?;
+            Some(batch.map(|batch| batch.into_iter().map(|(_, series)| series).collect()))
+        })
+    }
+
+    fn series_max(&self) -> usize {
+        IdentifiedSet::series_max(self)
+    }
+
+    fn warnings(&self) -> Vec<Warning> {
+        IdentifiedSet::warnings(self)
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        IdentifiedSet::blocks(self)
+    }
+}
 
 /// The hash table of the join: the parts of each series, keyed by identity.
 #[derive(Default)]
-pub struct JoinTable {
+struct JoinTable {
     slots: HashTable<u32>,
     /// Entries in insertion order. An entry's series is `None` once taken.
     entries: Vec<Entry>,
@@ -36,7 +175,7 @@ fn part_bytes(series: &Series) -> usize {
 }
 
 /// Charges `account` for a batch of series before they are added to a table. Batching avoids a charge per series.
-pub fn hold(account: Option<&Arc<dyn Account>>, series: &[(Identity, Series)]) -> Result<(), SelectError> {
+fn hold(account: Option<&Arc<dyn Account>>, series: &[(Identity, Series)]) -> Result<(), SelectError> {
     match account {
         Some(account) => account.hold(series.iter().map(|(_, series)| part_bytes(series)).sum()),
         None => Ok(()),
@@ -49,9 +188,9 @@ struct Entry {
 }
 
 /// A series with all of its parts, in the order in which they were added.
-pub struct SeriesParts {
+struct SeriesParts {
     /// The labels of the first part.
-    pub labels: Labels,
+    labels: Labels,
     first: Box<dyn Samples>,
     /// The series' samples from sources after the first. Most series have only one source, and an empty vector does not
     /// allocate.
@@ -61,15 +200,14 @@ pub struct SeriesParts {
 }
 
 impl SeriesParts {
-    /// Converts to a series, calling `join` to merge the parts if there are several.
-    pub fn into_series(self, join: impl FnOnce(Vec<Box<dyn Samples>>) -> Box<dyn Samples>) -> Series {
+    fn into_series(self) -> Series {
         let Self {
             labels, first, more, ..
         } = self;
         let samples = if more.is_empty() {
             first
         } else {
-            join(std::iter::once(first).chain(more).collect())
+            MergedSamples::join(std::iter::once(first).chain(more).collect())
         };
         Series { labels, samples }
     }
@@ -83,7 +221,7 @@ impl SeriesParts {
 impl JoinTable {
     /// Creates an empty table for series that [`hold`] charged to `account`. Each charge is released when its series
     /// leaves the table.
-    pub fn counted(account: Option<Arc<dyn Account>>) -> Self {
+    fn counted(account: Option<Arc<dyn Account>>) -> Self {
         let mut table = Self::default();
         table.account = account;
         table
@@ -97,17 +235,17 @@ impl JoinTable {
     }
 
     /// Whether nothing was added.
-    pub fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// How many series were added.
-    pub fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.entries.len()
     }
 
     /// Adds a part of a series.
-    pub fn add(&mut self, identity: Identity, series: Series) {
+    fn add(&mut self, identity: Identity, series: Series) {
         let bytes = part_bytes(&series);
         self.held += bytes;
         let entries = &mut self.entries;
@@ -143,14 +281,8 @@ impl JoinTable {
         Some(found)
     }
 
-    /// Removes the table's parts of `identity` and merges them with `series` by calling `join`, the table's parts
-    /// first.
-    pub fn complete(
-        &mut self,
-        identity: Identity,
-        series: Series,
-        join: impl FnOnce(Vec<Box<dyn Samples>>) -> Box<dyn Samples>,
-    ) -> Series {
+    /// Removes the table's parts of `identity` and merges them with `series`, the table's parts first.
+    fn complete(&mut self, identity: Identity, series: Series) -> Series {
         let Some(found) = self.take(identity) else {
             return series;
         };
@@ -158,12 +290,12 @@ impl JoinTable {
         parts.push(series.samples);
         Series {
             labels: series.labels,
-            samples: join(parts),
+            samples: MergedSamples::join(parts),
         }
     }
 
     /// Removes and returns the next remaining series, in insertion order.
-    pub fn take_left(&mut self) -> Option<(Identity, SeriesParts)> {
+    fn take_left(&mut self) -> Option<(Identity, SeriesParts)> {
         loop {
             let entry = self.entries.get_mut(self.taken)?;
             self.taken += 1;

@@ -107,6 +107,10 @@ impl Samples for MergedSamples {
         Ok(())
     }
 
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        self.parts.iter().for_each(|part| part.for_each_size(visit));
+    }
+
     fn resolution(&self) -> i64 {
         self.parts.iter().map(|part| part.resolution()).max().unwrap_or(0)
     }

@@ -121,6 +121,10 @@ impl Samples for VotedSamples {
         self.voted_chunks(stored).map(|chunks| chunks.iter().for_each(visit))
     }
 
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        self.parts().for_each(|part| part.for_each_size(visit));
+    }
+
     fn resolution(&self) -> i64 {
         self.parts().map(Samples::resolution).max().unwrap_or(0)
     }

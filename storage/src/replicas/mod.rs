@@ -21,7 +21,7 @@ use choice::Choice;
 use model::{
     quota::{self, Hold, Lease},
     sample::SampleBuffer,
-    select::{Chunk, Reading, Samples, SelectResult},
+    select::{Chunk, PieceReader, Reading, Samples, SelectResult},
     time::{TimeRange, Timestamp},
 };
 use replica::Replica;
@@ -99,12 +99,18 @@ impl Merged {
         Ok(decoded)
     }
 
-    fn write(&self, range: TimeRange, kept: TimeRange, out: &mut SampleBuffer) -> SelectResult<()> {
+    /// Returns a function that merges `range` up to each given time, and appends the samples in `kept`.
+    fn piece_reader(
+        &self,
+        range: TimeRange,
+        kept: TimeRange,
+    ) -> impl FnMut(Timestamp, &mut SampleBuffer) -> SelectResult<()> {
         // The switches just outside the range show whether the series continues beyond its ends.
         let (span, around) = (range.widened(MARGIN_MS / 2), range.widened(MARGIN_MS));
         let (mut writer, mut from, mut hold) = (Writer::new(self.reading, MARGIN_MS, kept), span.min, None);
         let now = (self.reading == Reading::ExportedCounter).then_some(range.max);
-        for end in self.piece_ends(span)? {
+        move |until, out| {
+            let end = if until < range.max { until } else { span.max };
             // A third replica fills the gaps that the second has left, so the choice next to the piece matters too.
             let piece = TimeRange::new(writer.last_time().unwrap_or(from), end);
             let needed = piece.widened(MARGIN_MS / 2).intersect(span);
@@ -116,8 +122,13 @@ impl Merged {
                 out,
             );
             from = end.saturating_add(1);
+            Ok(())
         }
-        Ok(())
+    }
+
+    fn write(&self, range: TimeRange, kept: TimeRange, out: &mut SampleBuffer) -> SelectResult<()> {
+        let mut read = self.piece_reader(range, kept);
+        self.piece_ends(range)?.into_iter().try_for_each(|end| read(end, out))
     }
 }
 
@@ -130,6 +141,14 @@ impl Samples for Merged {
         self.write(range, TimeRange::ALL, &mut uneven)?;
         even::space_evenly(&Replica::new(uneven), range, buffer);
         Ok(())
+    }
+
+    fn pieces(&self, range: TimeRange) -> Option<PieceReader<'_>> {
+        (self.reading != Reading::ExportedCounter).then(|| Box::new(self.piece_reader(range, range)) as _)
+    }
+
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        self.replicas.iter().for_each(|replica| replica.for_each_size(visit));
     }
 
     fn chunks(&self) -> SelectResult<Vec<Chunk>> {

@@ -174,14 +174,18 @@ fn byte_limit_counts_series_that_are_pushed_down_and_obstacles_are_explained() -
             "{query}: {refusal}"
         );
     }
-    for (query, obstacle) in [
-        ("count_over_time(near[2m])", "series by series"),
-        ("sum(near) / sum(near)", "more than once"),
+    let unaggregated = read("count_over_time(near[2m])", 0)?;
+    ensure!(
+        unaggregated["notPushedDown"][0]
+            .to_string()
+            .contains("series by series"),
+        "{unaggregated}"
+    );
+    for query in [
+        "quantile(0.5, near)",
+        r#"sum(-{__name__=~"ne.*"})"#,
+        "sum(near) / sum(near)",
     ] {
-        let read = read(query, 0)?;
-        ensure!(read["notPushedDown"][0].to_string().contains(obstacle), "{read}");
-    }
-    for query in ["quantile(0.5, near)", r#"sum(-{__name__=~"ne.*"})"#] {
         let read = read(query, 0)?;
         ensure!(read["seriesPushedDown"] == 200, "{read}");
     }

@@ -1,6 +1,6 @@
 //! The types and traits with which a querier divides a read among several processes.
 
-use super::{BLOCK_ID, LabelList, Samples, Select, SelectError, SelectRequest};
+use super::{BLOCK_ID, LabelList, Samples, Select, SelectError, SelectRequest, SeriesSet};
 use crate::{
     error::Warning,
     matcher::Matcher,
@@ -8,7 +8,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 use xxhash_rust::xxh3::Xxh3;
 
 /// The block label that distinguishes a bucket's blocks from a receiver's head and local blocks.
@@ -174,7 +174,7 @@ pub trait DistributedSource: Send + Sync {
     /// Returns a catalog: a list of the local data and bucket blocks that [`Select::select`] would read. Also returns
     /// the session that fetched it, which can be reused to save a call.
     ///
-    /// A source that returns a catalog must honour [`SelectRequest::origin`], and its [`super::SeriesSet::blocks`] must
+    /// A source that returns a catalog must honour [`SelectRequest::origin`], and its [`SeriesSet::blocks`] must
     /// be complete by the time it returns its first batch.
     fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>>;
 
@@ -274,10 +274,33 @@ pub trait Aggregation: Send + Sync {
     /// response.
     fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError>;
 
-    /// Asks the caller to split the read at each of the ascending `times`, because different sources hold the samples
-    /// on either side. If the caller agrees, this read must return no series.
-    fn divide(&self, _times: &[Timestamp]) -> bool {
-        false
+    /// Returns the steps of each period if the read can be split at some of the ascending `times`, on either side of
+    /// which different sources hold the samples.
+    fn periods(&self, _times: &[Timestamp]) -> Option<Vec<Range<usize>>> {
+        None
+    }
+}
+
+/// The outcome of [`Select::select_distributed`].
+pub enum PushedDown {
+    /// The series that no other process has aggregated.
+    Series(Box<dyn SeriesSet>),
+    /// Nothing was read. The caller reads each of these [periods](Aggregation::periods) separately.
+    Divided(Vec<Range<usize>>),
+    /// Nothing was read. The caller uses [`Select::select`].
+    Declined,
+}
+
+impl PushedDown {
+    /// Applies `change` to the series, if any were read.
+    pub fn try_map(
+        self,
+        change: impl FnOnce(Box<dyn SeriesSet>) -> Result<Box<dyn SeriesSet>, SelectError>,
+    ) -> Result<Self, SelectError> {
+        match self {
+            Self::Series(set) => change(set).map(Self::Series),
+            unread => Ok(unread),
+        }
     }
 }
 
@@ -318,7 +341,7 @@ pub struct PushDown {
     pub count_bytes: Option<CountBytes>,
     /// Lets remote processes aggregate downsampled series too.
     pub estimates: Option<Arc<dyn Estimates>>,
-    /// The time range of the whole read, if this is one period of a [divided](Aggregation::divide) one.
+    /// The time range of the whole read, if this is one period of a [divided](PushedDown::Divided) one.
     pub whole_range: Option<TimeRange>,
 }
 

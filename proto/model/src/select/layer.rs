@@ -1,8 +1,8 @@
 //! The way to wrap a source or its response: implement the hooks that change something, and the rest is forwarded.
 
 use super::{
-    Catalog, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, Pending, PushDown, Select, SelectError,
-    SelectRequest, SelectResult, Series, SeriesSet,
+    Catalog, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, Pending, PushDown, PushedDown, Select,
+    SelectError, SelectRequest, SelectResult, Series, SeriesSet,
 };
 use crate::{error::Warning, matcher::Matcher, metadata::Metadata, time::TimeRange};
 use futures::future::BoxFuture;
@@ -30,7 +30,7 @@ pub trait Layer: Send + Sync {
         &self,
         request: &SelectRequest,
         work: &PushDown,
-    ) -> impl Future<Output = SelectResult<Option<Box<dyn SeriesSet>>>> + Send {
+    ) -> impl Future<Output = SelectResult<PushedDown>> + Send {
         async move { self.inner().await?.select_distributed(request, work).await }
     }
 
@@ -73,14 +73,10 @@ impl<L: Layer> Select for L {
         self.on_identified(request, key)
     }
 
-    fn select_distributed<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        work: &'a PushDown,
-    ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
+    fn select_distributed<'a>(&'a self, request: &'a SelectRequest, work: &'a PushDown) -> Pending<'a, PushedDown> {
         match L::PERMITS_PUSH_DOWN {
             true => Box::pin(self.on_push_down(request, work)),
-            false => Box::pin(async { Ok(None) }),
+            false => Box::pin(async { Ok(PushedDown::Declined) }),
         }
     }
 
@@ -223,7 +219,10 @@ mod tests {
         assert!(block_on(layer.exemplars(Vec::new(), all)).is_err());
         assert!(block_on(layer.metadata(None)).is_err());
         assert!(block_on(Plain::<true>.select_distributed(&request, &work)).is_err());
-        assert!(matches!(block_on(layer.select_distributed(&request, &work)), Ok(None)));
+        assert!(matches!(
+            block_on(layer.select_distributed(&request, &work)),
+            Ok(PushedDown::Declined)
+        ));
         assert!(layer.select_identified(&request, 0).is_none() && layer.distributed().is_none());
     }
 }

@@ -12,7 +12,7 @@ use model::{
     error::Fault,
     external::TENANT_LABEL,
     label::Labels,
-    select::{Layer, PushDown, Select, SelectRequest, SelectResult, SeriesSet},
+    select::{Layer, PushDown, PushedDown, Select, SelectRequest, SelectResult, SeriesSet},
     tenant::{TENANT_HEADERS, Tenant},
     time::TimeRange,
 };
@@ -91,7 +91,7 @@ impl Layer for Scoped {
         self.0.select(self.scoped(request)).await
     }
 
-    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<PushedDown> {
         self.0.select_distributed(&self.scoped(request.clone()), work).await
     }
 }

@@ -11,12 +11,13 @@ use crate::{
         partial::Partial,
         side::Side,
     },
-    plan::{Fold, Reduction},
+    plan::{Fold, Names, Reduction},
     query::{Cancel, QueryError},
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
 use model::{
     error::Warning,
+    matcher::Matcher,
     select::{Deferred, Series, SeriesSet},
 };
 use std::{
@@ -42,8 +43,9 @@ const BATCH_CELLS: usize = 1 << 18;
 const BATCH_SHARE: usize = 32;
 const RUNNING_SHARE: usize = 8;
 
-/// About how many times larger a series becomes when it is decoded.
+/// About how many times larger a series becomes when it is decoded, and the most that is usually decoded at once.
 const DECODED_FACTOR: usize = 16;
+const DECODED_BYTES_MAX: usize = 8 << 20;
 
 /// The number of batches, across all queries, that are queued for a thread or running.
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
@@ -90,6 +92,19 @@ impl Job {
             Extent::Period(steps) => all.iter().filter_map(|of| of.over(steps.clone())).collect(),
             Extent::Base => all.iter().filter_map(|of| self.prepared.plan.base(of)).collect(),
             Extent::Nothing => Vec::new(),
+        }
+    }
+
+    /// Returns further matchers for the selection, which leave out only series that a join would drop.
+    pub(super) fn narrowing(&self, reductions: &[Reduction<'_>]) -> Vec<Matcher> {
+        let ([reduction], Some(side)) = (reductions, self.sides.last()) else {
+            return Vec::new();
+        };
+        // Series that differ only in type or unit collide when a function drops those, even if they have no match.
+        let may_collide = reduction.names != Names::Kept && self.prepared.settings.type_and_unit_labels;
+        match reduction.operand.filtering_join() {
+            Some(join) if !may_collide => side.narrowing(join),
+            _ => Vec::new(),
         }
     }
 
@@ -285,7 +300,7 @@ impl<'a> Batches<'a> {
             return Ok(());
         }
         let (bytes, count) = (take(&mut self.bytes), self.series.len());
-        let peak = bytes + DECODED_FACTOR * take(&mut self.largest);
+        let peak = bytes + DECODED_BYTES_MAX.min(DECODED_FACTOR * take(&mut self.largest));
         self.first.get_or_insert((count, peak));
         let (series, charge) = (take(&mut self.series), self.charge.split_bytes(bytes));
         self.start(Box::new(|| series), Some(charge), peak).await

@@ -14,12 +14,12 @@ use crate::{
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use model::{
     error::Warning,
-    select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series},
+    select::{Aggregation, PushDown, PushedDown, Select, SelectError, SelectRequest, Series},
     time::Timestamp,
 };
 use std::{
     ops::Range,
-    sync::{Arc, OnceLock, PoisonError},
+    sync::{Arc, PoisonError},
 };
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
@@ -46,15 +46,13 @@ pub(super) struct Loader<'a> {
     pub(super) runner: &'a Runner,
 }
 
-/// A reduction that is offered to the processes that store its series.
+/// The reductions that are offered to the processes that store their series.
 struct Offer {
     job: Job,
     task: Vec<u8>,
     joins_buckets: bool,
-    /// The merged results of those processes.
-    partial: Mutex<Option<Partial>>,
-    /// The steps of each period, if the source has asked for the read to be divided.
-    periods: OnceLock<Vec<Range<usize>>>,
+    /// For each reduction, the merged results of those processes.
+    partials: Mutex<Vec<Partial>>,
 }
 
 impl Offer {
@@ -64,8 +62,8 @@ impl Offer {
             _ if job.prepared.stats_by_step => return Ok(Err("statistics per step are requested")),
             (_, Extent::Base) => return Ok(Err("the other side of the join has too many series")),
             (_, Extent::Nothing) => return Ok(Err("series may end up with the same labels")),
-            ([reduction], _) if reduction.shrinks() => reduction,
-            ([_, _, ..], _) => return Ok(Err("the query uses this selector more than once")),
+            // Only a sole reduction has joins or histogram functions.
+            ([first, ..], _) if reductions.iter().all(Reduction::shrinks) => first,
             _ => {
                 return Ok(Err(
                     "the query does not aggregate this selector series by series, as sum(rate(...)) does",
@@ -75,20 +73,20 @@ impl Offer {
         let Some(sides) = Side::encode(&job.sides, &reduction.operand.joins, task::SIDES_BYTES_MAX) else {
             return Ok(Err("the other side of the join is too large or has native histograms"));
         };
-        let Some(task) = task::describe(job, reduction, &sides) else {
+        let Some(task) = task::describe(job, reductions, &sides) else {
             return Ok(Err("the query text is too long to send"));
         };
+        let partials = reductions.iter().map(|reduction| Partial::new(reduction, &job.budget));
         Ok(Ok(Arc::new(Self {
             job: job.clone(),
             task,
             joins_buckets: reduction.operand.joins_buckets,
-            partial: Mutex::new(Some(Partial::new(reduction, &job.budget)?)),
-            periods: OnceLock::new(),
+            partials: Mutex::new(partials.collect::<Result<_, _>>()?),
         })))
     }
 
-    fn partial(&self) -> MutexGuard<'_, Option<Partial>> {
-        self.partial.lock().unwrap_or_else(PoisonError::into_inner)
+    fn partials(&self) -> MutexGuard<'_, Vec<Partial>> {
+        self.partials.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -102,15 +100,18 @@ impl Aggregation for Offer {
     }
 
     fn add_partial(&self, bytes: &[u8]) -> Result<(), SelectError> {
-        let added = self.partial().as_mut().map(|partial| partial.add_encoded(bytes));
-        let failed = |error: QueryError| SelectError::unavailable(error);
-        added.transpose().map(drop).map_err(failed)
+        let mut partials = self.partials();
+        let results = task::split_result(bytes, partials.len());
+        let results = results.ok_or_else(|| SelectError::unavailable("a partial result is malformed"))?;
+        let added = (partials.iter_mut().zip(results)).try_for_each(|(partial, result)| partial.add_encoded(result));
+        added.map_err(SelectError::unavailable)
     }
 
-    fn divide(&self, times: &[Timestamp]) -> bool {
-        matches!(self.job.extent, Extent::Whole)
-            && (self.job.reductions().first().and_then(|of| of.periods(times)))
-                .is_some_and(|periods| self.periods.set(periods).is_ok())
+    fn periods(&self, times: &[Timestamp]) -> Option<Vec<Range<usize>>> {
+        match (&self.job.extent, &self.job.reductions()[..]) {
+            (Extent::Whole, [only]) => only.periods(times),
+            _ => None,
+        }
     }
 }
 
@@ -125,6 +126,7 @@ impl Loader<'_> {
             account: Some(job.budget.clone()),
             ..SelectRequest::new(selection.matchers.clone(), selection.range)
         };
+        request.matchers.extend(job.narrowing(reductions));
         let part = self.read(job, reductions, &request).await?;
         if !part.partials.iter().any(|partial| partial.is_inexact)
             && (!selection.one_metric || operator::is_one_metric(&part.series))
@@ -175,32 +177,35 @@ impl Loader<'_> {
             .budget
             .charge_working(offer.as_ref().map_or(0, |offer| 2 * offer.task.len()))?;
         work.aggregation = offer.clone().map(|offer| offer as Arc<dyn Aggregation>);
-        let Some(set) = self.source.select_distributed(request, &work).await? else {
-            return Ok(None);
+        let set = match self.source.select_distributed(request, &work).await? {
+            PushedDown::Series(set) => set,
+            PushedDown::Divided(periods) => {
+                return Box::pin(self.read_periods(job, &reductions[0], request, &periods)).await;
+            }
+            PushedDown::Declined => return Ok(None),
         };
-        if let Some(periods) = offer.as_ref().and_then(|offer| offer.periods.get()) {
-            return Box::pin(self.read_periods(job, &reductions[0], request, periods)).await;
-        }
         let mut batches = Batches::new(job, reductions, self.runner);
         let warnings = batches.drain(set).await?;
         let mut part = Part {
             warnings,
             ..Part::default()
         };
-        let mut remote = offer.and_then(|offer| offer.partial().take());
-        let has_remote = remote.as_ref().is_some_and(|remote| remote.series > 0);
+        let remote = offer.map_or_else(Vec::new, |offer| std::mem::take(&mut *offer.partials()));
+        let has_remote = remote.first().is_some_and(|remote| remote.series > 0);
         if has_remote || batches.has_begun() || matches!(job.extent, Extent::Period(_)) {
             part.partials = batches.finish().await?;
-            match (part.partials.first_mut(), remote.take()) {
-                (Some(local), Some(remote)) => local.merge(remote)?,
-                (_, remote) => part.partials.extend(remote),
+            for (index, remote) in remote.into_iter().enumerate() {
+                match part.partials.get_mut(index) {
+                    Some(local) => local.merge(remote)?,
+                    None => part.partials.push(remote),
+                }
             }
         } else {
             (part.series, part.charge) = batches.into_series();
             // Sorting the groups of an aggregation is cheaper than sorting its series.
-            match (reductions, remote) {
-                ([only], Some(empty)) if matches!(only.fold, Fold::Totals(_)) => part.partials.push(empty),
-                _ => part.series.sort_by(|a, b| a.labels.cmp(&b.labels)),
+            match !remote.is_empty() && reductions.iter().all(|of| matches!(of.fold, Fold::Totals(_))) {
+                true => part.partials = remote,
+                false => part.series.sort_by(|a, b| a.labels.cmp(&b.labels)),
             }
         }
         part.partials.iter_mut().for_each(|partial| partial.is_unordered = true);

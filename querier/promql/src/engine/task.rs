@@ -3,6 +3,9 @@
 //! A task holds the whole query, the querier's language options and the position of the aggregation. Warnings and infos
 //! therefore refer to the user's query text, and the two processes need not be configured alike. The already evaluated
 //! operands (sides) of the aggregation's joins follow after a zero byte.
+//!
+//! A selection that the query uses several times has one task with all positions, and no joins. Its result holds the
+//! partial results in that order, and then the length of each but the last.
 
 use super::{
     Engine, Prepared, Runner,
@@ -32,9 +35,24 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of the encoded sides of joins.
 pub(super) const SIDES_BYTES_MAX: usize = 1 << 20;
 
-/// Serialises `reduction`, the only one of `job`, as a task for another process. Returns `None` if the query is
-/// too long to send.
-pub(super) fn describe(job: &Job, reduction: &Reduction<'_>, sides: &[u8]) -> Option<Vec<u8>> {
+fn positions(reductions: &[Reduction<'_>]) -> Value {
+    let spans = reductions.iter().map(|reduction| reduction.node.span);
+    spans.flat_map(|span| [span.start, span.end]).collect()
+}
+
+/// Splits the result of a task with `count` reductions into their partial results.
+pub(super) fn split_result(result: &[u8], count: usize) -> Option<Vec<&[u8]>> {
+    let (mut rest, lengths) = result.split_at_checked(result.len().checked_sub(8 * count.checked_sub(1)?)?)?;
+    let mut partials = Vec::new();
+    for length in lengths.as_chunks().0 {
+        partials.push(rest.split_off(..usize::try_from(u64::from_le_bytes(*length)).ok()?)?);
+    }
+    partials.push(rest);
+    Some(partials)
+}
+
+/// Serialises the `reductions` of `job` as a task for another process. Returns `None` if the query is too long to send.
+pub(super) fn describe(job: &Job, reductions: &[Reduction<'_>], sides: &[u8]) -> Option<Vec<u8>> {
     let prepared = &job.prepared;
     let (options, grid) = (&prepared.options, prepared.plan.grid);
     (prepared.text.len() <= TEXT_BYTES_MAX).then(|| {
@@ -50,13 +68,13 @@ pub(super) fn describe(job: &Job, reduction: &Reduction<'_>, sides: &[u8]) -> Op
             "delayed_name_removal": options.delayed_name_removal,
             "use_start_timestamps": prepared.settings.use_start_timestamps,
             "type_and_unit_labels": options.type_and_unit_labels,
-            "position": [reduction.node.span.start, reduction.node.span.end],
+            "position": positions(reductions),
         });
         if let Extent::Period(steps) = &job.extent {
             (task["version"], task["steps"]) = (PERIOD_VERSION.into(), json!([steps.start, steps.end]));
         }
         let mut task = task.to_string().into_bytes();
-        task.extend(reduction.has_joins().then_some(0));
+        task.extend(reductions.iter().any(Reduction::has_joins).then_some(0));
         task.extend_from_slice(sides);
         task
     })
@@ -79,12 +97,15 @@ impl PartialAggregation {
         let task: Value = serde_json::from_slice(task).map_err(|_| unknown())?;
         let (query, options) = read(&task).ok_or_else(unknown)?;
         let prepared = Engine::new(options).prepare(&query)?.within(pool);
-        let is_requested = |of: &Reduction<'_>| task["position"] == json!([of.node.span.start, of.node.span.end]);
-        let only = |uses| <[Reduction<'_>; 1]>::try_from(uses).ok().map(|[only]| only);
-        let reduction = prepared.reductions().into_iter().filter_map(only).find(is_requested);
-        let reduction = reduction.ok_or_else(unknown)?;
+        let is_requested = |uses: &Vec<Reduction<'_>>| !uses.is_empty() && task["position"] == positions(uses);
+        let uses = prepared
+            .reductions()
+            .into_iter()
+            .find(is_requested)
+            .ok_or_else(unknown)?;
+        let reduction = &uses[0];
         let extent = match serde_json::from_value(task["steps"].clone()).map_err(|_| unknown())? {
-            Some((first, end)) if reduction.over(first..end).is_some() => Extent::Period(first..end),
+            Some((first, end)) if uses.len() == 1 && reduction.over(first..end).is_some() => Extent::Period(first..end),
             Some(_) => return Err(unknown()),
             None => Extent::Whole,
         };
@@ -131,11 +152,12 @@ impl PartialAggregation {
     /// Returns whether aggregating here is better than sending the series with these `labels`. That is the case if the
     /// partial result would be small, or smaller than `chunk_bytes`, the size of the series' chunks, and the sides of
     /// the task's joins have arrived.
-    pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels>, chunk_bytes: usize) -> bool {
+    pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels> + Clone, chunk_bytes: usize) -> bool {
         let job = self.job();
-        let reduction = &job.reductions()[0];
-        let sides = self.decode_sides(reduction, &job.budget);
-        sides.is_ok_and(|sides| Partial::pays_off(reduction, &sides, labels, chunk_bytes))
+        let reductions = job.reductions();
+        let bytes_each = chunk_bytes / reductions.len();
+        self.decode_sides(&reductions[0], &job.budget)
+            .is_ok_and(|sides| (reductions.iter()).all(|of| Partial::pays_off(of, &sides, labels.clone(), bytes_each)))
     }
 
     fn decode_sides(&self, reduction: &Reduction<'_>, budget: &Arc<Budget>) -> Result<Vec<Arc<Side>>, QueryError> {
@@ -169,11 +191,19 @@ impl PartialAggregation {
         };
         let mut batches = Batches::new(&job, &reductions, runner);
         batches.extend_charged(series).await?;
-        let partial = match batches.finish().await?.pop() {
-            Some(partial) => partial,
-            None => Partial::new(&reductions[0], &job.budget)?,
-        };
-        (partial.encode()).ok_or_else(|| QueryError::execution("these series cannot be aggregated in parts"))
+        let (mut partials, mut result, mut lengths) = (batches.finish().await?.into_iter(), Vec::new(), Vec::new());
+        for reduction in &reductions {
+            let partial = partials
+                .next()
+                .map_or_else(|| Partial::new(reduction, &job.budget), Ok)?;
+            let unfit = || QueryError::execution("these series cannot be aggregated in parts");
+            let encoded = partial.encode().ok_or_else(unfit)?;
+            lengths.push((encoded.len() as u64).to_le_bytes());
+            result.extend(encoded);
+        }
+        lengths.pop();
+        result.extend(lengths.as_flattened());
+        Ok(result)
     }
 }
 

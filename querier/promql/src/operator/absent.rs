@@ -15,7 +15,6 @@ use crate::{
 use model::{
     label::Labels,
     matcher::{MatchOp, Matcher},
-    select::WindowUse,
 };
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -37,21 +36,15 @@ impl Evaluator<'_> {
             let charge = shared.budget.charge_working(grid.count)?;
             let mut present = vec![false; grid.count];
             for item in items {
-                item.for_each_run(
-                    shared,
-                    (&frame, WindowUse::All),
-                    grid,
-                    scratch,
-                    |first, grid, scratch| {
-                        let (samples, mut counter) = (Samples::of(&scratch.buffer), SampleCounter::new(&frame));
-                        for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {
-                            present[first + step] |= !window.samples.is_empty();
-                            counter.add(first + step, &window.samples, shared).map(drop)
-                        })?;
-                        counter.finish(scratch);
-                        Ok(())
-                    },
-                )?;
+                item.evaluate_runs(shared, (&frame, call.function), grid, scratch, &mut |run, scratch| {
+                    let (samples, mut counter) = (Samples::of(&scratch.buffer), SampleCounter::new(&frame, run));
+                    for_each_window(samples, frame, run.grid, shared.settings.lookback_ms, |step, window| {
+                        present[run.first + step] |= !window.samples.is_empty();
+                        counter.add(run.first + step, &window.samples, shared).map(drop)
+                    })?;
+                    counter.finish(scratch);
+                    Ok(Cells::default())
+                })?;
             }
             Ok((present, charge))
         })?;

@@ -173,7 +173,7 @@ fn windows(evaluator: &mut Evaluator<'_>, node: &Node, grid: Grid) -> Result<Val
     let (source, frame) = evaluator.source(node, grid)?;
     let items = source.items();
     let found = evaluator.par_map(&items, |shared, item, scratch: &mut Scratch| {
-        item.read(shared, &mut scratch.buffer)?;
+        item.read(shared, scratch)?;
         let mut series = MatrixSeries::default();
         let samples = Samples::of(&scratch.buffer);
         for_each_window(samples, frame, grid, shared.settings.lookback_ms, |step, window| {

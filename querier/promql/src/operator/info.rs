@@ -5,13 +5,13 @@ use crate::{
         Evaluator, Scratch,
         budget::Charge,
         column::{Cells, Column, Matrix, is_metadata, join_same_labels},
-        windowed::Reach,
+        runs::Reach,
     },
     plan::{Grid, Info, Shift},
     query::QueryError,
 };
 use hashbrown::{HashMap, HashSet};
-use model::{label::Labels, matcher::Matcher, sample::is_stale, select::WindowUse, time::Timestamp};
+use model::{label::Labels, matcher::Matcher, sample::is_stale, time::Timestamp};
 use std::collections::BTreeMap;
 
 /// The labels that match a series to its info series.
@@ -81,22 +81,12 @@ impl Evaluator<'_> {
                 .budget
                 .charge_working(grid.count * (size_of::<Option<Timestamp>>() + size_of::<usize>()))?;
             let mut times = vec![None; grid.count];
-            let mut evaluate = |first: usize, grid: Grid, scratch: &mut Scratch| {
-                times[first..][..grid.count].copy_from_slice(&valid_times(&scratch.buffer, shift, grid, lookback_ms)?);
-                Ok(())
-            };
-            if let Some(samples) = series.samples.windowed() {
-                let reach = Reach {
-                    shift,
-                    before: lookback_ms,
-                    after: 0,
-                    usage: WindowUse::Newest,
-                };
-                shared.for_each_run((selected, samples), &reach, grid, scratch, evaluate)?;
-            } else {
-                shared.read(selected, series, &mut scratch.buffer)?;
-                evaluate(0, grid, scratch)?;
-            }
+            let reach = Reach::newest(shift, lookback_ms);
+            shared.evaluate_runs((selected, series), &reach, grid, scratch, &mut |run, scratch| {
+                let valid = valid_times(&scratch.buffer, shift, run.grid, lookback_ms)?;
+                times[run.first..][..run.grid.count].copy_from_slice(&valid);
+                Ok(Cells::default())
+            })?;
             let valid = times.iter().any(Option::is_some);
             Ok(valid.then(|| InfoSeries {
                 labels: series.labels.clone(),

@@ -7,9 +7,8 @@ use crate::{
     operator::{
         Evaluator, Scratch, Selected, Shared,
         column::{Cells, Column, Matrix, cell_samples},
-        remove_stale,
+        runs::{Reach, Run},
         sweep::{self, Sweep, SweepSpec},
-        windowed::{Reach, append_run},
     },
     plan::{Grid, Instant, Yield},
     query::QueryError,
@@ -75,33 +74,12 @@ pub(super) fn series_cells(
     grid: Grid,
     scratch: &mut Scratch,
 ) -> Result<Cells, QueryError> {
-    let mut cells = Cells::default();
-    if let Some(samples) = series.samples.windowed() {
-        let before = shared.settings.lookback_ms;
-        let (after, usage) = if instant.smoothed {
-            (before, WindowUse::All)
-        } else {
-            (0, WindowUse::Newest)
-        };
-        let reach = Reach {
-            shift: instant.shift,
-            before,
-            after,
-            usage,
-        };
-        shared.for_each_run((selected, samples), &reach, grid, scratch, |first, grid, scratch| {
-            let only_floats = scratch.buffer.histograms.is_empty();
-            append_run(
-                &mut cells,
-                first,
-                buffered_cells(shared, series, instant, span, grid, only_floats, scratch),
-            );
-            Ok(())
-        })?;
-    } else {
-        let only_floats = !shared.read(selected, series, &mut scratch.buffer)?;
-        cells = buffered_cells(shared, series, instant, span, grid, only_floats, scratch);
+    let mut reach = Reach::newest(instant.shift, shared.settings.lookback_ms);
+    if instant.smoothed {
+        (reach.after, reach.usage) = (reach.before, WindowUse::All);
     }
+    let mut evaluate = |run, scratch: &mut Scratch| Ok(buffered_cells(shared, series, instant, span, run, scratch));
+    let cells = shared.evaluate_runs((selected, series), &reach, grid, scratch, &mut evaluate)?;
     let samples = cells.samples() as u64;
     scratch.count(samples, samples);
     if shared.counts.by_step() {
@@ -113,20 +91,17 @@ pub(super) fn series_cells(
     Ok(cells)
 }
 
-/// Evaluates the selector over the samples in the scratch buffer. The caller may set `only_floats` only if the buffer
-/// contains no histograms or stale markers.
+/// Evaluates the selector over the samples in the scratch buffer.
 fn buffered_cells(
     shared: &Shared<'_>,
     series: &Series,
     instant: &Instant,
     span: Span,
-    grid: Grid,
-    only_floats: bool,
+    Run { grid, only_floats, .. }: Run,
     scratch: &mut Scratch,
 ) -> Cells {
     let lookback_ms = shared.settings.lookback_ms;
     if instant.smoothed {
-        remove_stale(&mut scratch.buffer);
         let Scratch { buffer, notes, .. } = scratch;
         let mut note = |mix| {
             let metric = series.labels.metric_name().into();

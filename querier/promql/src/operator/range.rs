@@ -10,10 +10,9 @@ use crate::{
     operator::{
         Evaluator, Scratch, Selected, Shared,
         column::{Cell, Cells, Column, Matrix, histogram_samples},
-        remove_stale,
+        runs::{Evaluate, Reach, Run},
         scalar::Scalars,
         sweep::{self, Fold, Sweep, SweepSpec},
-        windowed::{Reach, append_run, usage_of},
     },
     plan::{self, Call, Grid, Kind, Node, Shift, Subquery},
     query::QueryError,
@@ -23,7 +22,7 @@ use model::{
     histogram::{Histogram, ResetHint},
     label::Labels,
     sample::{HistogramSample, SampleBuffer},
-    select::{Series, WindowUse},
+    select::Series,
     time::Timestamp,
 };
 use std::sync::Arc;
@@ -86,45 +85,34 @@ impl Item<'_> {
         }
     }
 
-    /// Loads the series' samples and calls `evaluate` for each run of consecutive steps that use the same samples, like
-    /// [`Shared::for_each_run`]. Only a series whose samples are chosen per window, such as a downsampled one, can
-    /// have more than one run.
-    pub(super) fn for_each_run(
+    /// Evaluates the windows of `function` a run of steps at a time; see [`Shared::evaluate_runs`].
+    pub(super) fn evaluate_runs(
         &self,
         shared: &Shared<'_>,
-        (frame, usage): (&Frame, WindowUse),
+        (frame, function): (&Frame, Function),
         grid: Grid,
         scratch: &mut Scratch,
-        mut evaluate: impl FnMut(usize, Grid, &mut Scratch) -> Result<(), QueryError>,
-    ) -> Result<(), QueryError> {
-        if let Item::Selected(selected, series) = self
-            && let Some(samples) = series.samples.windowed()
-        {
+        evaluate: Evaluate<'_>,
+    ) -> Result<Cells, QueryError> {
+        let Item::Selected(selected, series) = *self else {
+            self.read(shared, scratch)?;
+            return evaluate(Run::whole(grid), scratch);
+        };
+        let mut reach = Reach::of(function, frame.shift, frame.range_ms);
+        if frame.extension.is_some() {
             let (before, after) = frame.margins(shared.settings.lookback_ms);
-            let reach = Reach {
-                shift: frame.shift,
-                before: frame.range_ms.saturating_add(before),
-                after,
-                usage,
-            };
-            return shared.for_each_run((selected, samples), &reach, grid, scratch, evaluate);
+            (reach.before, reach.after) = (reach.before.saturating_add(before), after);
+            reach.allows_thinning = false;
         }
-        self.read(shared, &mut scratch.buffer)?;
-        if scratch.buffer.is_empty() {
-            return Ok(());
-        }
-        evaluate(0, grid, scratch)
+        shared.evaluate_runs((selected, series), &reach, grid, scratch, evaluate)
     }
 
-    /// Fills `buffer` with the series' samples, without stale markers.
-    pub(super) fn read(&self, shared: &Shared<'_>, buffer: &mut SampleBuffer) -> Result<(), QueryError> {
+    /// Fills the scratch buffer with the series' samples, without stale markers.
+    pub(super) fn read(&self, shared: &Shared<'_>, scratch: &mut Scratch) -> Result<(), QueryError> {
         match self {
-            Item::Selected(selected, series) => {
-                if shared.read(selected, series, buffer)? {
-                    remove_stale(buffer);
-                }
-            }
+            Item::Selected(selected, series) => shared.read_whole((selected, series), scratch)?,
             Item::Evaluated(column, grid) => {
+                let buffer = &mut scratch.buffer;
                 buffer.clear();
                 for (step, cell) in column.cells.iter() {
                     match cell {
@@ -232,10 +220,10 @@ pub(super) struct SampleCounter {
 }
 
 impl SampleCounter {
-    pub(super) fn new(frame: &Frame) -> Self {
+    pub(super) fn new(frame: &Frame, run: Run) -> Self {
         Self {
             is_counted: frame.is_counted,
-            seen: Timestamp::MIN,
+            seen: run.counted_until,
             queryable: 0,
             read: 0,
         }
@@ -249,7 +237,7 @@ impl SampleCounter {
             return Ok(count);
         }
         let newly_read = weight(&samples.after(self.seen)) as u64;
-        self.seen = samples.newest().unwrap_or(self.seen);
+        self.seen = samples.newest().map_or(self.seen, |newest| newest.max(self.seen));
         self.queryable += count as u64;
         self.read += newly_read;
         shared.counts.add_at(step, count as u64, newly_read);
@@ -413,16 +401,11 @@ impl RangeCall<'_> {
         {
             return self.weighted_cells(shared, (selected, series), counts, grid, scratch);
         }
-        let mut cells = Cells::default();
-        let windows = (&self.frame, usage_of(self.function));
-        item.for_each_run(shared, windows, grid, scratch, |first, grid, scratch| {
-            let run = match self.sweep_kind(shared, grid, &scratch.buffer) {
-                Some(sweep) => self.sweep(shared, grid, sweep, scratch)?,
-                None => self.window_by_window(shared, first, grid, item.labels().metric_name(), scratch)?,
-            };
-            append_run(&mut cells, first, run);
-            Ok(())
-        })?;
+        let mut evaluate = |run: Run, scratch: &mut Scratch| match self.sweep_kind(shared, run.grid, &scratch.buffer) {
+            Some(sweep) => self.sweep(shared, run, sweep, scratch),
+            None => self.window_by_window(shared, run, item.labels().metric_name(), scratch),
+        };
+        let cells = item.evaluate_runs(shared, (&self.frame, self.function), grid, scratch, &mut evaluate)?;
         let expects_counter = matches!(self.function, Function::Rate | Function::Increase);
         if expects_counter && cells.floats().next().is_some() {
             note_possible_non_counter(shared, &mut scratch.notes, item.labels(), self.frame.span);
@@ -508,7 +491,7 @@ impl RangeCall<'_> {
     }
 
     /// Evaluates all windows of a float series in one pass.
-    fn sweep(&self, shared: &Shared<'_>, grid: Grid, sweep: Sweep, scratch: &mut Scratch) -> Result<Cells, QueryError> {
+    fn sweep(&self, shared: &Shared<'_>, run: Run, sweep: Sweep, scratch: &mut Scratch) -> Result<Cells, QueryError> {
         let series = sweep::Series {
             times: &scratch.buffer.timestamps,
             values: &scratch.buffer.values,
@@ -516,7 +499,7 @@ impl RangeCall<'_> {
         let spec = SweepSpec {
             sweep,
             range_ms: self.frame.range_ms,
-            grid,
+            grid: run.grid,
             shift: self.frame.shift,
         };
         let (cells, stats) = match (sweep, scratch.buffer.seams.as_deref()) {
@@ -525,24 +508,26 @@ impl RangeCall<'_> {
         };
         shared.budget.check(stats.most)?;
         if self.frame.is_counted {
-            scratch.count(stats.samples, stats.read);
+            let counted = match run.first {
+                0 => 0,
+                _ => series.times.partition_point(|at| *at <= run.counted_until),
+            };
+            scratch.count(stats.samples, stats.read - counted as u64);
         }
         Ok(cells)
     }
 
-    /// Evaluates the function one window at a time, which works for every kind of series. `grid` starts at step `first`
-    /// of the query.
+    /// Evaluates the function one window at a time, which works for every kind of series.
     fn window_by_window(
         &self,
         shared: &Shared<'_>,
-        first: usize,
-        grid: Grid,
+        run: Run,
         metric: &str,
         scratch: &mut Scratch,
     ) -> Result<Cells, QueryError> {
-        let Scratch { buffer, notes, .. } = scratch;
+        let (Scratch { buffer, notes, .. }, Run { first, grid, .. }) = (&mut *scratch, run);
         let mut cells = Cells::default();
-        let (mut counter, mut unchecked) = (SampleCounter::new(&self.frame), 0);
+        let (mut counter, mut unchecked) = (SampleCounter::new(&self.frame, run), 0);
         let mut notes = Notes {
             all: notes,
             metric,

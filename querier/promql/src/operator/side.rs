@@ -4,9 +4,9 @@
 
 use crate::{
     annotation::Annotations,
-    ast::Span,
+    ast::{BinaryOp, Span},
     operator::{
-        Evaluator,
+        BUCKET_LABEL, Evaluator,
         budget::Budget,
         column::{Cells, Column, Matrix},
         counts::Counts,
@@ -17,8 +17,17 @@ use crate::{
     plan::{Aggregate, Grid, Join, Node},
     query::QueryError,
 };
-use std::{ops::Range, sync::Arc};
+use model::{
+    matcher::{MatchOp, Matcher},
+    select::replicas::OPERATOR_LABEL,
+};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use tracing_mutex::stdsync::Mutex;
+
+/// A side narrows the other operand by a label only if it has at most this many values, of at most this length. More
+/// values cost more to look up than they are likely to save.
+const NARROWING_VALUES_MAX: usize = 32;
+const NARROWING_VALUE_BYTES_MAX: usize = 256;
 
 /// An operand of a join that is already evaluated.
 pub(crate) struct Side {
@@ -58,6 +67,50 @@ impl Evaluator<'_> {
 impl Side {
     pub(crate) fn series(&self) -> usize {
         self.matrix.columns.len()
+    }
+
+    /// Returns matchers that every series satisfies which `join` can match with this side.
+    pub(crate) fn narrowing(&self, join: &Join<'_>) -> Vec<Matcher> {
+        // These labels can be stored with other values than a query sees.
+        let is_stored =
+            |name: &&String| !name.starts_with("__") && ![BUCKET_LABEL, OPERATOR_LABEL].contains(&name.as_str());
+        let names = join.matching.labels.iter().filter(is_stored);
+        let matchers = Vec::from_iter(names.filter_map(|name| self.matcher(name)));
+        // An ambiguous side is an error at the steps at which the other operand has any series, matched or not.
+        match matchers.is_empty() || join.op == BinaryOp::And || !self.may_be_ambiguous(join) {
+            true => matchers,
+            false => Vec::new(),
+        }
+    }
+
+    /// Returns a matcher for the side's values of the label `name`. A series without it has no matcher, because
+    /// deduplication may have removed the label from the other operand too.
+    fn matcher(&self, name: &str) -> Option<Matcher> {
+        let mut values = BTreeSet::new();
+        for column in &self.matrix.columns {
+            let value = column.labels.get(name)?;
+            values.insert(value);
+            if values.len() > NARROWING_VALUES_MAX || value.len() > NARROWING_VALUE_BYTES_MAX {
+                return None;
+            }
+        }
+        match values.len() {
+            0 | 1 => values.first().map(|value| Matcher::equal(name, value)),
+            _ => {
+                let pattern = Vec::from_iter(values.into_iter().map(regex::escape)).join("|");
+                Matcher::new(MatchOp::Regex, name, &pattern).ok()
+            }
+        }
+    }
+
+    /// Returns whether two series with the same matched labels have overlapping spans of steps.
+    fn may_be_ambiguous(&self, join: &Join<'_>) -> bool {
+        let mut spans = Vec::from_iter(self.matrix.columns.iter().map(|column| {
+            let key = Vec::from_iter(join.matching.labels.iter().map(|name| column.labels.get(name)));
+            (key, column.cells.steps().start, column.cells.steps().end)
+        }));
+        spans.sort_unstable();
+        (spans.array_windows()).any(|[(key, _, end), (next_key, next_start, _)]| key == next_key && next_start < end)
     }
 
     /// Returns the side restricted to `steps`, renumbered so that the first of them is step 0.

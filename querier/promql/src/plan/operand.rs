@@ -9,6 +9,9 @@ pub(crate) struct Join<'a> {
     /// The other operand.
     pub(crate) side: &'a Node,
     pub(crate) matching: &'a Matching,
+    pub(crate) op: BinaryOp,
+    /// The operand that is treated series by series.
+    inner: &'a Node,
 }
 
 /// An expression that can be evaluated for each series of its selection separately.
@@ -81,6 +84,13 @@ impl<'a> Operand<'a> {
         None
     }
 
+    /// Returns the last of [`Self::joins`] if it matches the stored labels of the selected series by name, and drops
+    /// the series without a match.
+    pub(crate) fn filtering_join(&self) -> Option<&Join<'a>> {
+        let join = self.joins.last()?;
+        (std::ptr::eq(join.inner, self.base.0) && join.matching.on && join.op != BinaryOp::Unless).then_some(join)
+    }
+
     /// Makes `inner` the base, because the operation applied to it does more than change values. Returns `inner`.
     fn above_base(&mut self, inner: &'a Node) -> &'a Node {
         self.base = (inner, self.grid);
@@ -93,7 +103,12 @@ impl<'a> Operand<'a> {
             (ValueType::Scalar, ValueType::Vector) if is_constant(&binary.left) => &binary.right,
             (ValueType::Vector, ValueType::Vector) if !self.joins_buckets && !is_in_subquery => {
                 let ((inner, side), matching) = (binary.as_join()?, &binary.matching);
-                self.joins.push(Join { side, matching });
+                self.joins.push(Join {
+                    side,
+                    matching,
+                    op: binary.op,
+                    inner,
+                });
                 self.relabels = true;
                 return Some(self.above_base(inner));
             }

@@ -237,18 +237,22 @@ impl Plan {
         Some(reduction)
     }
 
-    /// For each aggregation that runs while its series load, restricts its selection to the labels that it needs, even
+    /// Restricts each selection that is only aggregated while it loads to the labels that those aggregations need, even
     /// if functions lie between the selector and the aggregation.
     pub(super) fn project_reductions(&mut self) {
         let project = |uses: &Vec<Reduction<'_>>| {
-            let [reduction] = &uses[..] else { return None };
-            let (Fold::Totals(aggregate), operand) = (reduction.fold, &reduction.operand) else {
-                return None;
-            };
-            let needs_all =
-                aggregate.without || operand.relabels || operand.joins_buckets || reduction.names == Names::Several;
-            let is_one_metric = reduction.names == Names::OneMetric;
-            (!needs_all).then(|| (needed::with_metadata(&aggregate.grouping), is_one_metric))
+            let (mut grouping, mut is_one_metric) = (Vec::new(), false);
+            for reduction in uses {
+                let (Fold::Totals(aggregate), operand) = (reduction.fold, &reduction.operand) else {
+                    return None;
+                };
+                if aggregate.without || operand.relabels || operand.joins_buckets || reduction.names == Names::Several {
+                    return None;
+                }
+                grouping.extend_from_slice(&aggregate.grouping);
+                is_one_metric |= reduction.names == Names::OneMetric;
+            }
+            (!uses.is_empty()).then(|| (needed::with_metadata(&grouping), is_one_metric))
         };
         let projections = Vec::from_iter(self.reductions().iter().map(project));
         for (selection, projection) in self.selections.iter_mut().zip(projections) {

@@ -15,7 +15,7 @@ use promql::{
 };
 use std::sync::Arc;
 
-/// Samples that claim to take 2 MiB.
+/// Samples that claim to take 2 MiB, and so much when decoded that a few of them fill a run.
 struct Large(Box<dyn Samples>);
 
 impl Samples for Large {
@@ -25,6 +25,16 @@ impl Samples for Large {
 
     fn chunks(&self) -> SelectResult<Vec<Chunk>> {
         self.0.chunks()
+    }
+
+    fn for_each_size(&self, visit: &mut dyn FnMut(TimeRange, usize)) {
+        let mut all = SampleBuffer::default();
+        self.0.read(TimeRange::ALL, &mut all).unwrap();
+        let times = all
+            .timestamps
+            .iter()
+            .chain(all.histograms.iter().map(|sample| &sample.at));
+        times.for_each(|at| visit(TimeRange::new(*at, *at), 700 << 10));
     }
 
     fn held_bytes(&self) -> usize {
@@ -53,7 +63,7 @@ impl SeriesSet for Single {
 }
 
 #[derive(Default)]
-struct Source(Arc<Memory>);
+pub(crate) struct Source(pub(crate) Arc<Memory>);
 
 impl Layer for Source {
     const PERMITS_PUSH_DOWN: bool = false;

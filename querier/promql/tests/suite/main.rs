@@ -6,5 +6,7 @@ mod batches;
 mod corpus;
 mod depth;
 mod engine;
+mod narrowing;
+mod runs;
 mod scripts;
 mod shortage;

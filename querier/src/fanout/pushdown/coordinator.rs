@@ -15,7 +15,7 @@ use super::{
     worker::{Place, Replicas, Scans, merge_copies, packed::write_series},
 };
 use crate::{
-    fanout::{failures::Failures, obstacles, stored_bytes},
+    fanout::{failures::Failures, obstacles, plan::Repeat, stored_bytes},
     groups::order,
     merge::OnFailure as _,
 };
@@ -305,6 +305,7 @@ impl SeriesSet for PushDownSet {
                         tracing::debug!(%error, "a push-down failed");
                         self.scans.fallbacks.inc();
                         self.failures.trace.abandon(obstacles::FAILED);
+                        self.failures.trace.add_repeat(Repeat::PushDownFailed);
                         break Some(Err(SelectError::unavailable(error)));
                     }
                 }

@@ -15,7 +15,7 @@ use crate::{
         assignment::{Assignment, Input},
         catalogs::Sessions,
         failures::Failures,
-        obstacles, plan,
+        plan,
     },
     replica_labels::ReplicaLabels,
     settings::Dedup,
@@ -30,21 +30,20 @@ use model::{
 };
 use promql::engine::PartialAggregation;
 use proto::thanos::session::{Command, Open, OperatorShards, Prefetch, Read, decode, malformed};
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 /// An aggregation over a longer time range probably needs the bucket, so members are not asked to prefetch it.
 const LONG_MS: i64 = 4 * 3_600_000;
 
 impl TenantFanout {
-    /// Starts a push-down, or returns `None` if that fails. If `work` is `None`, the read is a series lookup, and its
-    /// result is sorted.
+    /// Starts a push-down. If `work` is `None`, the read is a series lookup, and its result is sorted.
     pub(in crate::fanout) async fn push_down(
         &self,
         request: &SelectRequest,
         work: Option<&PushDown>,
         assignment: &Assignment,
         planning: (Failures, Sessions),
-    ) -> Option<Box<dyn SeriesSet>> {
+    ) -> Result<Box<dyn SeriesSet>, SelectError> {
         let (nothing, mut unlimited) = (PushDown::default(), request.clone());
         (unlimited.sorted, unlimited.limit) = (false, 0);
         // Request all labels if a source cannot list its blocks, as with Thanos. Its series may have other replica
@@ -52,18 +51,11 @@ impl TenantFanout {
         if work.is_some_and(|work| work.deduplication.is_some()) && assignment.inputs.iter().any(Input::is_whole) {
             unlimited.hints.labels = None;
         }
-        let opened = async {
-            let set = (self.open_scans(&unlimited, work.unwrap_or(&nothing), assignment, planning)).await?;
-            match work {
-                Some(_) => Ok(Box::new(set) as Box<dyn SeriesSet>),
-                None => set.into_sorted(request.limit).await,
-            }
-        };
-        let failed = |error: &SelectError| {
-            self.count_fallback(error);
-            self.trace.abandon(obstacles::FAILED);
-        };
-        opened.await.inspect_err(failed).ok()
+        let set = (self.open_scans(&unlimited, work.unwrap_or(&nothing), assignment, planning)).await?;
+        match work {
+            Some(_) => Ok(Box::new(set)),
+            None => set.into_sorted(request.limit).await,
+        }
     }
 
     /// Returns, for each source, the request that would open a ring member's scan, so that it can be sent ahead.
@@ -261,13 +253,13 @@ fn is_long(request: &SelectRequest, work: &PushDown) -> bool {
     aggregation(work).is_some() && range.max.saturating_sub(range.min) > LONG_MS
 }
 
-/// Asks the caller to divide its read at `boundaries`, and returns whether it will.
-pub(in crate::fanout) fn divide(work: &PushDown, boundaries: &[Timestamp]) -> bool {
+/// Returns the steps of each period, if the read can be divided at some of the `boundaries`.
+pub(in crate::fanout) fn periods(work: &PushDown, boundaries: &[Timestamp]) -> Option<Vec<Range<usize>>> {
     // Periods overlap, so they would count more against a limit on bytes than the undivided read.
-    !boundaries.is_empty()
-        && !uses_penalty(work)
-        && work.count_bytes.is_none()
-        && aggregation(work).is_some_and(|it| it.divide(boundaries))
+    if boundaries.is_empty() || uses_penalty(work) || work.count_bytes.is_some() {
+        return None;
+    }
+    aggregation(work)?.periods(boundaries)
 }
 
 /// Returns whether `work` deduplicates with the penalty algorithm, whose result depends on where the read starts and on

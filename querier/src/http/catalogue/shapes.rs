@@ -154,6 +154,7 @@ const SELECTOR_READ: Shape = with_cost!(
     always("end", Shape::Number),
     always("plan", Shape::Text),
     sometimes("notPushedDown", Shape::List(&Shape::Text)),
+    sometimes("repeats", Shape::List(&Shape::Text)),
     always("sources", Shape::List(&SOURCE_READ))
 );
 
@@ -168,6 +169,7 @@ const ANALYZED_SELECTOR: Shape = with_cost!(
     always("executionTime", Shape::Text),
     always("plan", Shape::Text),
     sometimes("notPushedDown", Shape::List(&Shape::Text)),
+    sometimes("repeats", Shape::List(&Shape::Text)),
     always("fanout", Shape::List(&ANALYZED_SOURCE))
 );
 

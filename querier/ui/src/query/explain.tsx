@@ -25,6 +25,11 @@ function Read({ read, total }: { read: SelectorRead; total: number }) {
           Not pushed down: {reason}.
         </p>
       ))}
+      {read.repeats?.map((reason, index) => (
+        <p class="muted" key={index}>
+          Repeated: {reason}.
+        </p>
+      ))}
       <Table
         label={`Sources of ${read.selector}`}
         rows={slowestFirst(read.sources)}

@@ -43,6 +43,7 @@ export interface SelectorRead extends Cost {
   end: number;
   plan: string;
   notPushedDown?: string[];
+  repeats?: string[];
   sources: (SourceTime & Cost)[];
 }
 

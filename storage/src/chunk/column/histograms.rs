@@ -185,8 +185,7 @@ impl Run {
         let [encoding] = column.values.array()?;
         let resets = column.values.take(column.chunks)?.to_vec();
         let layout_bytes = column.values.count(data.len())?;
-        // A layout is checked against the length of what follows it.
-        let layout = Layout::read(&mut BitReader::new(&data[data.len() - column.values.remaining()..])).ok()?;
+        let layout = layout(data)?;
         column.values.take(layout_bytes)?;
         let (positive, fields) = (
             layout.positive_len(),
@@ -232,6 +231,15 @@ impl Run {
             samples,
         })
     }
+}
+
+/// Returns the layout of the histograms in a column.
+pub(in crate::chunk) fn layout(data: &[u8]) -> Option<Layout> {
+    let mut column = Column::parse(data)?;
+    column.values.take(1 + column.chunks)?;
+    column.values.count(data.len())?;
+    // A layout is checked against the length of what follows it.
+    Layout::read(&mut BitReader::new(&data[data.len() - column.values.remaining()..])).ok()
 }
 
 /// Adds field `index` to the estimate of each histogram's count, unless the field is the sum.
