@@ -65,7 +65,7 @@ impl Identity {
     /// Whether the bucket has an owner that has not recorded this identity.
     pub(crate) async fn is_stranger_to(&self, store: &dyn ObjectStore) -> anyhow::Result<bool> {
         let (id, owner) = (self.id()?, Ownership::read(store).await?.owner);
-        Ok(owner.is_some_and(|ids| !ids.contains(&id)))
+        Ok(owner.is_some_and(|ids| !ids.is_empty() && !ids.contains(&id)))
     }
 }
 

@@ -44,6 +44,7 @@ pub(crate) fn uses(tool: &str, flag: &str) -> bool {
     among(&[
         "objstore.",
         "selector.",
+        "compact.identity-file",
         "config.file",
         "data.dir",
         "dry-run",

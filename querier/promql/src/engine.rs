@@ -180,6 +180,7 @@ impl Prepared {
         let unloaded = |of: &Selection| Selected {
             series: Vec::new(),
             range: of.range,
+            reading: of.hints.reading,
             stats_only: of.stats_only,
         };
         let mut loaded = Loaded {

@@ -48,7 +48,7 @@ use model::{
     cpu::{with_cpu_features, yield_in_loop},
     histogram::{Histogram, ResetHint},
     sample::{STALE_NAN_BITS, SampleBuffer, is_stale},
-    select::Series,
+    select::{Reading, Series},
     time::TimeRange,
 };
 use rayon::prelude::*;
@@ -64,6 +64,7 @@ pub(crate) struct Selected {
     pub(crate) series: Vec<Series>,
     /// The time range of samples to read.
     pub(crate) range: TimeRange,
+    pub(crate) reading: Reading,
     /// Whether only the count and sum of histograms are needed.
     pub(crate) stats_only: bool,
 }

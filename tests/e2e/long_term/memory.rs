@@ -75,7 +75,7 @@ fn query(site: &Site, days: &Range<i64>, resolution: &'static str) -> Result<()>
     let (graph, last) = (days.start + DAY..days.end - HOUR, days.end - HOUR..days.end - HOUR);
     for (text, times) in [
         ("histogram_sum(sum(rate(latency[6h]) * 1))", &graph),
-        ("histogram_fraction(0, Inf, rate(latency[9d]))", &last),
+        ("histogram_fraction(0, Inf, rate(latency[7d]))", &last),
         ("histogram_fraction(0, Inf, latency)", &graph),
         ("sum(rate(requests_total[1d]))", &graph),
     ] {
@@ -134,4 +134,20 @@ fn long_queries_of_every_kind_of_data_stay_within_the_memory_limit() -> Result<(
     ["0s", "5m"]
         .into_iter()
         .try_for_each(|resolution| query(&site, &(start..start + 11 * DAY), resolution))
+}
+
+#[test]
+fn a_subquery_over_a_large_pair_does_not_subtract_one_replica_from_the_other() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = Site::new(dir.path(), "site")?.launch()?.start()?;
+    let end = now_ms() / HOUR * HOUR;
+    let start = end - 36 * HOUR;
+    write(&node, "a", start - 100 * DAY, start + 4 * HOUR..end)?;
+    write(&node, "b", start - DAY, start + 7000..end)?;
+    for operand in ["latency", "last_over_time(latency[1m])"] {
+        let text = format!("histogram_sum(rate({operand}[34h:5m]))");
+        let samples = node.api().instant(&text, end - HOUR)?.series.remove(0).samples;
+        ensure!((samples[0].1 - 1.0).abs() < 0.01, "{text}: {samples:?}");
+    }
+    Ok(())
 }

@@ -121,6 +121,7 @@ impl Job {
         let of = |series| Selected {
             series,
             range: reductions.first().map_or(selection.range, |first| first.range),
+            reading: selection.hints.reading,
             stats_only: selection.stats_only,
         };
         let selected = Vec::from_iter((0..self.selection).map(|_| of(Vec::new())).chain([of(series)]));

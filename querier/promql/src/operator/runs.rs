@@ -13,7 +13,7 @@ use crate::{
     query::{QueryError, SAMPLE_BYTES},
 };
 use model::{
-    select::{Samples, Series, WindowUse, WindowedSamples},
+    select::{Reading, Samples, Series, WindowUse, WindowedSamples},
     time::{TimeRange, Timestamp},
 };
 use sizes::Sizes;
@@ -42,6 +42,8 @@ pub(super) struct Reach {
     /// inclusive.
     pub(super) after: i64,
     pub(super) usage: WindowUse,
+    /// What the step itself needs, whatever the functions above it need.
+    reading: Reading,
     /// Whether the histograms between the edges of the windows may be [thinned](thinning).
     pub(super) allows_thinning: bool,
 }
@@ -54,6 +56,7 @@ impl Reach {
             before: lookback_ms,
             after: 0,
             usage: WindowUse::Newest,
+            reading: Reading::Values,
             allows_thinning: false,
         }
     }
@@ -71,6 +74,7 @@ impl Reach {
                 F::Delta | F::Deriv | F::PredictLinear | F::DoubleExponentialSmoothing => WindowUse::Trend,
                 _ => WindowUse::All,
             },
+            reading: Reading::of(function.as_str()),
             allows_thinning: !matches!(function, F::SumOverTime | F::AvgOverTime | F::Changes),
         }
     }
@@ -157,7 +161,11 @@ impl Shared<'_> {
                 ..grid
             };
             let bytes = |count| sizes.within(reach.range(steps(count)));
-            let bytes_max = bytes(1).saturating_mul(RUN_WINDOWS).saturating_add(RUN_BYTES);
+            // Each read may shift a counter by another amount, and a function over a subquery would subtract those.
+            let bytes_max = match selected.reading == reach.reading {
+                true => bytes(1).saturating_mul(RUN_WINDOWS).saturating_add(RUN_BYTES),
+                false => usize::MAX,
+            };
             let (mut count, mut count_max) = (1, grid.count - run.first);
             while count < count_max {
                 match (count + count_max).div_ceil(2) {

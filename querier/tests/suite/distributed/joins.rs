@@ -61,7 +61,9 @@ async fn agrees(cluster: &Cluster, text: &str) -> bool {
 
 #[tokio::test]
 async fn joins_subqueries_and_defaults_are_aggregated_by_the_members() {
-    let cluster = start(Vec::new()).await;
+    // With this many groups no selector is narrowed, so both evaluations must report the same statistics.
+    let unused = |group: usize| series(&[("__name__", "info"), ("group", &group.to_string())], [(0, 1.0)]);
+    let cluster = start((10..40).map(unused).collect()).await;
     for text in [
         "sum by (team) (m_total * on (group) group_left (team) info)",
         "max by (team) (info / ignoring (id, team, other) group_right (team) increase(m_total[1m]))",
@@ -80,6 +82,20 @@ async fn joins_subqueries_and_defaults_are_aggregated_by_the_members() {
         assert!(cluster.count("aggregated") - before >= 200, "{text}");
     }
     assert_eq!(cluster.count("fallbacks"), 0);
+}
+
+#[tokio::test]
+async fn members_read_only_the_series_that_a_small_side_can_match() {
+    let cluster = start(Vec::new()).await;
+    let run = async |text: &str| {
+        let (engine, query) = (Engine::default(), graph(text));
+        let result = cluster.evaluate(&engine, &query, &plain(), true).await.unwrap();
+        (format!("{:?}", result.value), result.stats.series)
+    };
+    assert_eq!(
+        run(r#"sum(m_total * on (group) group_left info{group=~"1|2"})"#).await,
+        run(r#"sum(m_total{group=~"1|2"} * on (group) group_left info{group=~"1|2"})"#).await
+    );
 }
 
 #[tokio::test]
