@@ -81,7 +81,9 @@ fn query(site: &Site, days: &Range<i64>, resolution: &'static str) -> Result<()>
     ] {
         let ask = || {
             let mut api = node.api().with("max_source_resolution", resolution);
-            api.range(text, times.start, times.end, 2 * HOUR)
+            let mut once = || api.range(text, times.start, times.end, 2 * HOUR);
+            // A window with downsampled data is held whole, so some of the six may be told to try again.
+            if resolution == "0s" { once() } else { eventually(once) }
         };
         let (results, peak) = thread::scope(|scope| {
             let (queries, mut peak) = (Vec::from_iter((0..6).map(|_| scope.spawn(ask))), 0);
