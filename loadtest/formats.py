@@ -17,9 +17,11 @@ import socket
 import statistics
 import struct
 import subprocess
+import sys
 import tempfile
 import threading
 import time
+import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
@@ -74,7 +76,17 @@ def send(url: str, tenant: str, labels: dict[str, str], points: bytes) -> None:
         + points,
     )
     # A single Snappy literal needs no compression library.
-    call(f"{url}/api/v1/write", tenant, varint(len(body)) + b"\xfc" + (len(body) - 1).to_bytes(4, "little") + body)
+    body = varint(len(body)) + b"\xfc" + (len(body) - 1).to_bytes(4, "little") + body
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            call(f"{url}/api/v1/write", tenant, body)
+            return
+        except urllib.error.HTTPError as error:
+            if error.code != 503 or time.monotonic() > deadline:
+                raise
+            print("repeating a write:", error.read().decode().strip(), file=sys.stderr)
+            time.sleep(1)
 
 
 def scrapes(start: int, end: int, interval: int) -> NDArray[np.int64]:
