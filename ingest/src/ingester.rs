@@ -371,13 +371,6 @@ impl Ingester {
         self.maintenance.cut_now().await
     }
 
-    /// Makes new queries read the bucket's copies of all local blocks. Call this some time before [`Self::hand_over`],
-    /// because a running query that skips the bucket's copy must still find the local one.
-    pub fn announce_hand_over(&self) {
-        let blocks = &self.core.blocks;
-        blocks.announce_drop(blocks.all().iter().map(|local| local.range().max).max());
-    }
-
     /// Uploads everything and deletes the local copies. A node that leaves its ring would otherwise keep samples that
     /// later deletions do not reach.
     pub async fn hand_over(&self) -> Result<(), CutError> {
@@ -783,6 +776,10 @@ impl SelectTenants for Ingester {
 
     fn tenants(&self) -> Vec<Tenant> {
         self.tenants.tenants()
+    }
+
+    fn evicted_until(&self) -> Option<Timestamp> {
+        self.core.blocks.dropped_until()
     }
 }
 

@@ -611,7 +611,8 @@ impl Select for TenantFanout {
     }
 
     fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        Box::pin(self.labels(LabelQuery::new(None, matchers, range, limit)))
+        let query = LabelQuery::new(None, matchers, range, limit);
+        Box::pin(self.without_eviction(move || self.labels(query.clone())))
     }
 
     fn label_values(
@@ -621,14 +622,15 @@ impl Select for TenantFanout {
         range: TimeRange,
         limit: usize,
     ) -> Pending<'_, LabelList> {
-        Box::pin(self.labels(LabelQuery::new(Some(name), matchers, range, limit)))
+        let query = LabelQuery::new(Some(name), matchers, range, limit);
+        Box::pin(self.without_eviction(move || self.labels(query.clone())))
     }
 
     fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        Box::pin(self.all_exemplars(selectors, range))
+        Box::pin(self.without_eviction(move || self.all_exemplars(selectors.clone(), range)))
     }
 
     fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        Box::pin(self.all_metadata(family))
+        Box::pin(self.without_eviction(move || self.all_metadata(family.clone())))
     }
 }

@@ -105,6 +105,10 @@ impl Build<'_> {
         let runner = Runner {
             compactor: Compactor::new(self.env.clone(), Arc::clone(store), settings, &mut self.registry),
             condition,
+            tenure: local
+                .tenure
+                .clone()
+                .filter(|_| self.settings.may_found_bucket(self.role)),
             is_active,
             given: self.settings.given.clone(),
             interval: self.settings.compact.wait_interval,
@@ -170,6 +174,7 @@ pub fn assemble_compactor(
     let runner = Runner {
         compactor,
         condition,
+        tenure: None,
         is_active,
         given: Vec::new(),
         interval: settings.compact.wait_interval,
@@ -231,6 +236,8 @@ impl Condition {
 struct Runner {
     compactor: Compactor,
     condition: Condition,
+    /// What this node knows about its bucket, if it can own one.
+    tenure: Option<Arc<Tenure>>,
     /// False while the compactor stands down.
     is_active: watch::Sender<bool>,
     /// The names of the flags that were given.
@@ -269,16 +276,16 @@ impl Runner {
     async fn pass(&mut self, last: &Report) -> anyhow::Result<Report> {
         let obstacle = match &self.condition {
             Condition::None => None,
-            Condition::Owner(tenure, name) => {
-                self.compactor.keep_copy_labels(tenure.keeps_copy_labels());
-                tenure.obstacle(name, self.env.clock.now()).await?
-            }
+            Condition::Owner(tenure, name) => tenure.obstacle(name, self.env.clock.now()).await?,
             Condition::NoOtherOwner(identity, store) => {
                 (identity.is_stranger_to(&**store).await?).then_some(StandDown::OtherOwner)
             }
         };
         if let Some(reason) = obstacle {
             return Ok(self.compactor.stand_down(reason));
+        }
+        if let Some(tenure) = &self.tenure {
+            self.compactor.set_copy_labels(tenure.copy_labels());
         }
         // A pass can take hours, and only its scan shows whether another compactor is still at work.
         self.is_active

@@ -56,6 +56,10 @@ impl SelectTenants for Head {
     fn tenants(&self) -> Vec<Tenant> {
         self.0.tenants()
     }
+
+    fn evicted_until(&self) -> Option<model::time::Timestamp> {
+        self.0.evicted_until()
+    }
 }
 
 /// Presents series to a Thanos querier, optionally with the tenant label added. Thanos components expose that label,

@@ -26,7 +26,7 @@ use std::{
 use storage::{
     block::BlockFormat,
     bucket::{Ownership, may_delete_blocks},
-    compact::StandDown,
+    compact::{CopyLabels, StandDown},
     gateway::Gateway,
 };
 use tokio::sync::watch;
@@ -102,10 +102,13 @@ impl Tenure {
         self.is_read_by_thanos.load(Ordering::Relaxed)
     }
 
-    /// Whether a default compactor must keep the `replica` label. Without `--query.replica-label`, which a single copy
-    /// does not call for, Thanos would count both a merged block that lacks the label and the blocks that it replaces.
-    pub(super) fn keeps_copy_labels(&self) -> bool {
-        self.keeps_copy_labels.load(Ordering::Relaxed)
+    /// What a compactor does with the `replica` label. Without `--query.replica-label`, which a single copy does not
+    /// call for, Thanos would count both a merged block that lacks the label and the blocks that it replaces.
+    pub(super) fn copy_labels(&self) -> CopyLabels {
+        match self.keeps_copy_labels.load(Ordering::Relaxed) {
+            true => CopyLabels::Kept,
+            false => CopyLabels::Removed,
+        }
     }
 
     /// Waits until this node belongs to the owner.
@@ -152,7 +155,7 @@ impl Tenure {
         let is_for_thanos =
             (is_for_thanos || ownership.is_read_by_thanos) && duty.format != Some(BlockFormat::Columnar);
         let (copies, _) = member.copies_and_nodes();
-        (self.keeps_copy_labels).store(is_for_thanos && copies <= 1, Ordering::Relaxed);
+        (self.keeps_copy_labels).store(recorded.is_some() && is_for_thanos && copies <= 1, Ordering::Relaxed);
         // A bucket that has just been claimed is owned only once no other claim has replaced this one.
         self.is_owner.send_replace(recorded.is_some_and(|ids| !ids.is_empty()));
         if recorded.is_some_and(|ids| ids.is_empty() || !own.is_subset(ids)) {

@@ -12,7 +12,7 @@ use querier::{dedup::by_penalty, frontend::FrontendSettings};
 use std::{net::IpAddr, time::Duration};
 use storage::{
     block::BlockFormat,
-    compact::{CompactorSettings, Deduplication, Reduction},
+    compact::{CompactorSettings, CopyLabels, Deduplication, Reduction},
     merge::MergedSamples,
 };
 
@@ -77,7 +77,9 @@ impl Settings {
                 Some(ReplicaFunc::Chain) => Reduction::Merge(MergedSamples::join),
             },
         });
-        settings.keeps_copy_labels = self.is_thanos();
+        if self.is_thanos() {
+            settings.copy_labels = CopyLabels::AsThanos;
+        }
         settings.deduplicates_series_labels = !flags.deduplication_external_only;
         ensure!(
             settings.deduplication.is_some()

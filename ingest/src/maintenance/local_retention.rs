@@ -9,7 +9,7 @@ use crate::state::{
     millis,
 };
 use futures::future::try_join_all;
-use model::time::{BLOCK_RANGE_MS, Timestamp};
+use model::time::BLOCK_RANGE_MS;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -24,9 +24,6 @@ pub(crate) const FOUND_WITHIN: Duration = Duration::from_secs(5 * 60);
 /// A disk with fewer free bytes than this counts as full.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
-/// How far in advance the expiry of a local block is announced, so that queriers read its copy in the bucket instead.
-const NOTICE_MS: i64 = 60_000;
-
 /// Maximum number of expired local blocks that one maintenance round deletes, so that cuts are not delayed for long.
 const EXPIRED_MAX: usize = 4096;
 
@@ -37,18 +34,6 @@ const LISTED_SINGLY_MAX: usize = 16;
 /// them.
 pub(crate) fn expired(core: &Core) -> Vec<Arc<LocalBlock>> {
     let now = core.env.clock.now();
-    // Announce in advance which blocks will be deleted locally, because a running query that skips the bucket's copy
-    // must still find the local one.
-    let soon = expired_at(core, now.saturating_add(NOTICE_MS));
-    core.blocks.announce_drop(newest_sample(&soon));
-    expired_at(core, now)
-}
-
-fn newest_sample(blocks: &[Arc<LocalBlock>]) -> Option<Timestamp> {
-    blocks.iter().map(|local| local.range().max).max()
-}
-
-fn expired_at(core: &Core, now: Timestamp) -> Vec<Arc<LocalBlock>> {
     let retention = millis(core.settings.block_retention);
     let is_full = (core.env.fs.free_space(&core.settings.dir)).is_ok_and(|free| free < FREE_BYTES_MIN);
     let retention_when_full = (retention / 6).max(retention.min(millis(FOUND_WITHIN)));
@@ -208,7 +193,8 @@ pub(crate) fn remove(core: &Core, confirmed: &[Arc<LocalBlock>]) {
     if confirmed.is_empty() {
         return;
     }
-    core.blocks.announce_drop(newest_sample(confirmed));
+    core.blocks
+        .mark_evicted(confirmed.iter().map(|local| local.range().max).max());
     for local in confirmed.iter().filter(|local| local.state().shipped().is_some()) {
         if let Err(error) = core.blocks.remove(local) {
             tracing::warn!(block = %local.ulid, %error, "a local block could not be deleted");

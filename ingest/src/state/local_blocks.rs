@@ -330,7 +330,7 @@ impl LocalBlocks {
         // use the creation time in its ULID as the upper bound.
         let found: HashSet<Ulid> = blocks.all().iter().map(|local| local.ulid).collect();
         let gone = shipped.blocks.keys().rfind(|ulid| !found.contains(ulid));
-        blocks.announce_drop(gone.and_then(|ulid| Timestamp::try_from(ulid.timestamp_ms()).ok()));
+        blocks.mark_evicted(gone.and_then(|ulid| Timestamp::try_from(ulid.timestamp_ms()).ok()));
         blocks.remove_parents()?;
         Ok(blocks)
     }
@@ -488,14 +488,13 @@ impl LocalBlocks {
         file::replace(&*self.fs, &self.folder.join(SHIPPED_FILE), &bytes)
     }
 
-    /// Returns the newest timestamp whose samples may be only in the bucket, because their local block was deleted or
-    /// is about to be.
+    /// Returns the newest timestamp whose samples may be only in the bucket, because their local block was deleted.
     pub(crate) fn dropped_until(&self) -> Option<Timestamp> {
         *self.dropped_until.lock()
     }
 
-    /// Raises [`Self::dropped_until`] in memory.
-    pub(crate) fn announce_drop(&self, until: Option<Timestamp>) {
+    /// Raises [`Self::dropped_until`] in memory. Call it before the block leaves the list.
+    pub(crate) fn mark_evicted(&self, until: Option<Timestamp>) {
         let mut dropped_until = self.dropped_until.lock();
         *dropped_until = until.max(*dropped_until);
     }
@@ -589,7 +588,7 @@ impl LocalBlocks {
             if local.state().is_only_copy() {
                 self.quarantine.mark_lost(ulid, Some(local.extent()));
             }
-            self.announce_drop(local.state().shipped().map(|_| local.range().max));
+            self.mark_evicted(local.state().shipped().map(|_| local.range().max));
             self.blocks.write().remove(&local);
         }
         self.quarantine.add(ulid, reason);

@@ -564,7 +564,7 @@ async fn writes_to_a_data_directory_that_was_never_synced_survive_a_power_loss()
 }
 
 #[tokio::test]
-async fn announced_handover_sends_new_queries_to_the_bucket_and_keeps_the_local_copies() {
+async fn deleting_local_blocks_raises_the_time_of_eviction_and_ends_the_local_coverage() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -575,10 +575,10 @@ async fn announced_handover_sends_new_queries_to_the_bucket_and_keeps_the_local_
         let local = ingester.local_data(&Tenant::default(), TimeRange::ALL).unwrap();
         (local.since <= NOW, local.blocks.len())
     };
-    assert_eq!(offered(), (true, 1));
-    ingester.announce_hand_over();
+    assert_eq!((offered(), ingester.evicted_until()), ((true, 1), None));
+    ingester.hand_over().await.unwrap();
     assert_eq!(offered(), (false, 0));
-    assert_eq!(content(&ingester, "default-tenant").await, expected(&all));
+    assert!(ingester.evicted_until() >= Some(NOW));
 }
 
 #[tokio::test]

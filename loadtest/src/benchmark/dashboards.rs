@@ -1,4 +1,5 @@
-//! Measures dashboard queries on one node, on a ring, and on a ring whose members have each missed some scrapes.
+//! Measures dashboard queries on one node, on a ring, on a ring whose members have each missed some scrapes, and on
+//! one that has cut its heads.
 //!
 //! All deployments run side by side and take turns, so that a changing machine affects them alike.
 
@@ -12,15 +13,25 @@ use crate::{
     workload::{fleet::Fleet, panels::PANELS, population::Workload},
 };
 use anyhow::{Context, ensure};
-use std::{ops::Range, path::Path};
+use std::{
+    ops::Range,
+    path::Path,
+    time::{Duration, Instant},
+};
 
-const NAMES: [&str; 4] = ["VictoriaMetrics", "one node", "ring", "restarted ring"];
+const NAMES: [&str; 5] = ["VictoriaMetrics", "one node", "ring", "restarted", "cut"];
 
 /// Pairs of indexes into `NAMES`. The report gives the ratio of the first deployment's cost to the second's.
-const RATIOS: [(usize, usize); 3] = [(1, 0), (2, 0), (3, 2)];
+const RATIOS: [(usize, usize); 4] = [(1, 0), (2, 0), (3, 2), (4, 2)];
 
 /// Scrapes that a member misses while it restarts.
 const MISSED_SCRAPES: u64 = 2;
+
+/// The time that a restarted ring gets to fill its holes.
+const RECOVERY: Duration = Duration::from_secs(60);
+
+/// A query that costs VictoriaMetrics more CPU time than this counts as large.
+const LARGE_MS: f64 = 5.0;
 
 /// A request is repeated for about this much CPU time in each round.
 const ROUND_MS: f64 = 200.0;
@@ -121,9 +132,14 @@ pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -
     let peer = Contestant::VictoriaMetrics.launch(dirs[0].path(), binaries)?;
     let peer = peer.with("-search.disableCache").with("-search.latencyOffset=0s");
     let mut deployments = vec![Deployment::peer(dirs[0].path(), &peer)?];
-    for (dir, nodes) in dirs[1..].iter().zip([1, 3, 3]) {
+    for (dir, nodes) in dirs[1..].iter().zip([1, 3, 3, 3]) {
         deployments.push(Deployment::narthex(dir.path(), nodes, &[])?);
     }
+    write_with_rolling_restart(&mut deployments[3], plan, fleet)?;
+    let restarted = Instant::now();
+    deployments[4].write(0, plan, fleet)?;
+    deployments[3..].iter().try_for_each(Deployment::settle)?;
+    deployments[4].cut()?;
     let millions = (plan.scrapes * fleet.series() as u64) as f64 / 1e6;
     let mut ingestion = Vec::new();
     for (deployment, name) in deployments[..3].iter().zip(NAMES) {
@@ -135,7 +151,7 @@ pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -
             (deployment.cpu()? - before).as_secs_f64() / millions
         ));
     }
-    write_with_rolling_restart(&mut deployments[3], plan, fleet)?;
+    std::thread::sleep(RECOVERY.saturating_sub(restarted.elapsed()));
     deployments[0].servers[0].api().get("/internal/force_flush")?;
     deployments.iter().try_for_each(Deployment::settle)?;
 
@@ -147,15 +163,21 @@ pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -
         let ratios = RATIOS.map(|(of, to)| format!("{:.2}", costs[of] / costs[to]));
         table.push([name.to_owned()].into_iter().chain(times).chain(ratios).collect());
     };
-    let mut means = [1.0; NAMES.len()];
+    let mut all = Vec::new();
     for (name, form, expression) in PANELS {
         let costs = measure(&deployments, &form.request(expression, plan)).context(name)?;
-        for (mean, cost) in means.iter_mut().zip(&costs) {
-            *mean *= cost.powf(1.0 / PANELS.len() as f64);
-        }
         row(name, &costs);
+        all.push(costs);
     }
-    row("geometric mean", &means);
+    let means = |rows: &[Vec<f64>]| {
+        let mean = |index: usize| rows.iter().map(|costs| costs[index].ln()).sum::<f64>() / rows.len() as f64;
+        Vec::from_iter((0..NAMES.len()).map(|index| mean(index).exp()))
+    };
+    row("geometric mean", &means(&all));
+    all.retain(|costs| costs[0] > LARGE_MS);
+    if !all.is_empty() {
+        row(&format!("of the {} large ones", all.len()), &means(&all));
+    }
     let (table, ingestion) = (aligned(&table), ingestion.join(", "));
     let forwarded = forwarded_bytes(&deployments[2])? / millions / 1e6;
     Ok(format!(

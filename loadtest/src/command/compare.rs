@@ -65,7 +65,7 @@ pub struct CompareArguments {
     /// Measure the cost of queries in replicated rings beside one node, instead of comparing servers.
     #[arg(long, conflicts_with_all = ["suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "churn", "jitter", "replicas", "tenants"])]
     cluster: bool,
-    /// Measure dashboard queries on one node, on a ring and on that ring after a rolling restart, beside VictoriaMetrics.
+    /// Measure dashboard queries on one node, on a ring, and on a ring after a rolling restart or a cut, beside VictoriaMetrics.
     #[arg(long, conflicts_with_all = ["cluster", "suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "replicas", "tenants", "late"])]
     dashboards: bool,
     /// Measure graphs and SLO rules over a month of history on one node and on a ring, beside VictoriaMetrics and

@@ -555,6 +555,12 @@ pub trait SelectTenants: Send + Sync {
 
     /// Every tenant that has data.
     fn tenants(&self) -> Vec<Tenant>;
+
+    /// The newest time up to which this source has deleted its copies of samples that are in the bucket. It rises
+    /// before a deletion, so a read that is opened between two equal values has all copies that it relied on.
+    fn evicted_until(&self) -> Option<Timestamp> {
+        None
+    }
 }
 
 /// A [`SeriesSet`] of series that are already in memory.

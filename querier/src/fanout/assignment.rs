@@ -91,8 +91,9 @@ pub(super) struct Input {
     pub(super) is_share: bool,
     /// The IDs of the blocks assigned to this request. No other request of the read covers them.
     pub(super) blocks: Vec<String>,
-    /// The IDs of the local blocks that the source must still have, although the read can do without the source.
-    expected: Vec<String>,
+    /// The IDs of the local blocks in the source's catalog. It must read them or fail, because the read may skip their
+    /// copies in the bucket.
+    promised: Vec<String>,
     /// The block matchers added to [`SelectRequest::blocks`], which restrict what the source reads. If empty, the
     /// source reads everything it has.
     matchers: Vec<Matcher>,
@@ -104,7 +105,7 @@ impl Input {
             source,
             is_share: false,
             blocks: Vec::new(),
-            expected: Vec::new(),
+            promised: Vec::new(),
             matchers: Vec::new(),
         }
     }
@@ -116,6 +117,13 @@ impl Input {
             blocks,
             ..Self::whole(source)
         }
+    }
+
+    fn promising(mut self, listed: &[String]) -> Self {
+        let by_id = || self.matchers.iter().filter(|matcher| *matcher.name == *BLOCK_ID);
+        let requested = listed.iter().filter(|id| by_id().all(|matcher| matcher.matches(id)));
+        self.promised = requested.cloned().collect();
+        self
     }
 
     fn share(source: usize, blocks: Vec<String>, skipped: Option<&Skipped>) -> Result<Self, SelectError> {
@@ -146,13 +154,13 @@ impl Input {
 
     /// Returns whether [`Self::verify`] has any block to check.
     pub(super) fn names_blocks(&self) -> bool {
-        self.is_needed() || !self.expected.is_empty()
+        self.is_needed() || !self.promised.is_empty()
     }
 
-    /// Fails unless every assigned or expected block is in `read`, the blocks that the source says it read.
+    /// Fails unless every assigned or promised block is in `read`, the blocks that the source says it read.
     pub(super) fn verify(&self, read: &[String]) -> Result<(), SelectError> {
         let read: HashSet<&String> = read.iter().collect();
-        match self.blocks.iter().chain(&self.expected).find(|id| !read.contains(id)) {
+        match self.blocks.iter().chain(&self.promised).find(|id| !read.contains(id)) {
             Some(id) => Err(SelectError::unavailable(format!("block {id} was not read"))),
             None => Ok(()),
         }
@@ -212,10 +220,11 @@ impl Assignment {
         skipped: Option<&Skipped>,
         spread: Spread,
     ) -> Result<Self, SelectError> {
-        let Blocks { local, shares } = Blocks::divide(topology, offers, spread);
-        let local = local
-            .into_iter()
-            .map(|(source, blocks)| Input::local(source, blocks, skipped));
+        let Blocks { mut local, shares } = Blocks::divide(topology, offers, spread);
+        let local = offers.iter().filter_map(|offer| {
+            let input = Input::local(offer.source, local.remove(&offer.source)?, skipped);
+            Some(input.promising(&offer.catalog.local_blocks))
+        });
         let mut inputs = Vec::from_iter(local.chain(unknown.iter().copied().map(Input::whole)));
         inputs.sort_by_key(|input| input.source);
         for (source, blocks) in shares {
@@ -229,18 +238,6 @@ impl Assignment {
             bucket_votes: gateways().filter(votes).count(),
             ..Self::default()
         })
-    }
-
-    /// Requires each source that responds to read all the local blocks that it listed. A read that skips the bucket's
-    /// copies would otherwise miss a block that the source has deleted since.
-    pub(super) fn expect_local_blocks(&mut self, offers: &[Offer<'_>]) {
-        for input in self.inputs.iter_mut().filter(|input| !input.is_share) {
-            let offers = offers.iter().filter(|offer| offer.source == input.source);
-            let listed = offers.flat_map(|offer| &offer.catalog.local_blocks);
-            let by_id = || input.matchers.iter().filter(|matcher| *matcher.name == *BLOCK_ID);
-            let requested = listed.filter(|id| by_id().all(|matcher| matcher.matches(id)));
-            input.expected = requested.cloned().collect();
-        }
     }
 
     /// Returns whether this assignment may read less than reading every source in full: several gateways serve blocks,

@@ -43,6 +43,8 @@ pub(crate) enum Repeat {
     TenantMoved,
     /// The read needed a member that this process has only just discovered.
     MemberDiscovered,
+    /// This process deleted local blocks while the read, which may have skipped their copies, was opened.
+    BlocksEvicted,
     /// Rules out push-down.
     PushDownFailed,
     /// Rules out the hash join, because a source has no identities or the table would be too large.
@@ -60,6 +62,7 @@ impl Repeat {
         match self {
             Self::TenantMoved => "the tenant has moved to members that were not asked",
             Self::MemberDiscovered => "a member was discovered during the read",
+            Self::BlocksEvicted => "local blocks were deleted during the read",
             Self::PushDownFailed => "the push-down failed",
             Self::NotJoinable => "the sources cannot be joined by hash, or have too many series for that",
             Self::SourceFailed => "a source did not deliver the data that was assigned to it",
@@ -177,9 +180,6 @@ fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<Rea
     }
     let spread = read.aggregated.map_or(Spread::Units, Spread::Together);
     let mut assignment = Assignment::new(topology, &offers, &unknown, skipped.as_ref(), spread)?;
-    if catalogs.is_narrowed {
-        assignment.expect_local_blocks(&offers);
-    }
     let has_scans =
         assignment.inputs.len() > unknown.len() || catalogs.listed.iter().any(|of| matches!(of, Listed::Site));
     let shares = assignment.inputs.iter().filter(|input| input.is_share);

@@ -63,13 +63,27 @@ impl TenantFanout {
     ) -> Pending<'a, PushedDown> {
         Box::pin(async move {
             loop {
-                match self.attempt(request, work, &repeats).await {
+                match self.without_eviction(|| self.attempt(request, work, &repeats)).await {
                     Ok(outcome) => return Ok(outcome),
                     Err(Stop::Failed(error)) => return Err(error),
                     Err(Stop::Repeat(reason)) => repeats.push(reason),
                 }
             }
         })
+    }
+
+    /// Makes `call`, and repeats it if this process deleted local blocks meanwhile. Its gateway may have skipped their
+    /// copies in the bucket.
+    pub(super) async fn without_eviction<F: Future>(&self, call: impl Fn() -> F) -> F::Output {
+        let local = &self.sources[..self.topology.local_count];
+        let evicted_until = || local.iter().find_map(|source| source.select.evicted_until());
+        loop {
+            let (before, response) = (evicted_until(), call().await);
+            if evicted_until() == before {
+                return response;
+            }
+            self.trace.add_repeat(Repeat::BlocksEvicted);
+        }
     }
 
     /// Records that `error` makes the read repeat for `reason`.

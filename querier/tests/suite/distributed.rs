@@ -298,6 +298,24 @@ async fn bucket_is_read_after_all_if_members_delete_the_local_blocks_that_they_l
 }
 
 #[tokio::test]
+async fn process_repeats_its_own_read_if_it_deletes_a_block_whose_copy_it_has_skipped() {
+    use model::select::{SelectRequest, SelectTenants as _};
+    for sorted in [false, true] {
+        let block = ("a".to_owned(), 0, counters(5, 0..2));
+        let node = Node::member(Vec::new()).with_local(block.clone()).with_bucket(&[block]);
+        *node.fault.lock() = Some(Fault::Evicts);
+        let source = std::sync::Arc::new(node).fanout().tenant(&Default::default());
+        let mut request = SelectRequest::new(Vec::new(), model::time::TimeRange::ALL);
+        request.sorted = sorted;
+        let (mut set, mut series) = (source.select(request).await.unwrap(), 0);
+        while let Some(batch) = set.next().await {
+            series += batch.unwrap().len();
+        }
+        assert_eq!(series, 5, "sorted: {sorted}");
+    }
+}
+
+#[tokio::test]
 async fn read_is_repeated_if_a_member_finishes_draining_while_another_is_down() {
     for is_local in [false, true] {
         let mut nodes = with_bucket();

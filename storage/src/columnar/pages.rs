@@ -70,35 +70,54 @@ impl Page {
         if crc32c::crc32c(&stored) != self.checksum {
             return Err(damaged("fails its checksum"));
         }
-        let parse = || {
-            let content = decompress(stored, self.content_len)?;
-            let (mut cursor, mut offsets) = (Cursor::new(&content), vec![0]);
-            for index in 0..self.records.len() {
-                offsets.push(offsets[index] + cursor.count(content.len())?);
-            }
-            let data = content.slice(content.len() - cursor.remaining()..);
-            (offsets.last() == Some(&data.len())).then_some(Records {
-                first: self.records.start,
-                offsets,
-                data,
-            })
-        };
-        parse().ok_or_else(|| damaged("is malformed"))
+        let records = decompress(stored, self.content_len).and_then(|content| self.parse(content));
+        records.ok_or_else(|| damaged("is malformed"))
+    }
+
+    /// Verifies and opens the result of [`Records::to_cached`].
+    pub(crate) fn open_cached(&self, cached: &Bytes) -> Option<Records> {
+        let (content, checksum) = cached.split_last_chunk()?;
+        (crc32c::crc32c(content) == u32::from_be_bytes(*checksum)).then(|| self.parse(cached.slice_ref(content)))?
+    }
+
+    fn parse(&self, content: Bytes) -> Option<Records> {
+        let mut cursor = Cursor::new(&content);
+        let mut offsets = Vec::with_capacity(self.records.len().min(content.len()) + 1);
+        offsets.push(0);
+        for index in 0..self.records.len() {
+            offsets.push(offsets[index] + cursor.count(content.len())?);
+        }
+        let start = content.len() - cursor.remaining();
+        (offsets.last() == Some(&cursor.remaining())).then_some(Records {
+            first: self.records.start,
+            offsets,
+            start,
+            content,
+        })
     }
 }
 
 /// The content of a page.
 pub(crate) struct Records {
     first: u32,
+    /// Where each record begins and the last one ends, counted from `start`.
     offsets: Vec<usize>,
-    data: Bytes,
+    start: usize,
+    content: Bytes,
 }
 
 impl Records {
     /// Returns a record, which must be one of this page.
     pub(crate) fn get(&self, record: u32) -> &[u8] {
         let index = (record - self.first) as usize;
-        &self.data[self.offsets[index]..self.offsets[index + 1]]
+        &self.content[self.start..][self.offsets[index]..self.offsets[index + 1]]
+    }
+
+    /// Returns the decompressed page with a checksum, which opens several times faster than the stored one.
+    pub(crate) fn to_cached(&self) -> Bytes {
+        [&self.content[..], &crc32c::crc32c(&self.content).to_be_bytes()]
+            .concat()
+            .into()
     }
 }
 

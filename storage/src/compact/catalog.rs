@@ -155,7 +155,7 @@ pub(super) struct LiveBlock<'a, M = BlockMeta> {
     pub(super) tenant: String,
     /// The external labels that queries see on the block's series.
     pub(super) visible: Labels,
-    /// See [`CompactorSettings::keeps_copy_labels`].
+    /// See [`CompactorSettings::copy_labels`].
     keeps_copy_labels: bool,
 }
 
@@ -446,7 +446,7 @@ impl Catalog {
                 candidate: self.candidate(stored, meta, settings),
                 tenant,
                 visible,
-                keeps_copy_labels: settings.keeps_copy_labels,
+                keeps_copy_labels: settings.keeps_copy_labels(),
             };
             // If the requests could not be read, assume that one is pending, so that the raw data is kept.
             let is_pending =

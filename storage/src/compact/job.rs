@@ -454,7 +454,7 @@ impl JobRun<'_> {
             compactor: self.compactor.to_owned(),
             nominal: result.nominal,
             sections: result.sections,
-            as_thanos: self.settings.keeps_copy_labels && !self.settings.is_default,
+            as_thanos: self.settings.copy_labels == super::CopyLabels::AsThanos,
             by_default: self.settings.is_default,
             ..Provenance::default()
         };

@@ -60,7 +60,7 @@ pub use recovery::{given_up_sources, missing_successors};
 pub use repair::Repair;
 pub use restore::{MergedBack, RestorePlan, Wanted};
 pub use retention::{Periods, Retention, SeriesRule};
-pub use settings::{CompactorSettings, Deduplication, Reduction, Scope};
+pub use settings::{CompactorSettings, CopyLabels, Deduplication, Reduction, Scope};
 
 use crate::{block::revision, bucket::ObjectStore, file::if_exists};
 use catalog::Catalog;
@@ -111,9 +111,9 @@ impl Compactor {
         result
     }
 
-    /// Changes [`CompactorSettings::keeps_copy_labels`] for the next passes.
-    pub fn keep_copy_labels(&mut self, keeps: bool) {
-        self.settings.keeps_copy_labels = keeps;
+    /// Changes [`CompactorSettings::copy_labels`] for the next passes.
+    pub fn set_copy_labels(&mut self, labels: CopyLabels) {
+        self.settings.copy_labels = labels;
     }
 
     /// Takes the place of a pass that the compactor must not make.

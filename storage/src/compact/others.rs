@@ -1,6 +1,10 @@
 //! What a compactor does about the others that use its bucket.
 
-use super::{catalog::Catalog, provenance::Provenance, settings::CompactorSettings};
+use super::{
+    catalog::Catalog,
+    provenance::Provenance,
+    settings::{CompactorSettings, CopyLabels},
+};
 use crate::{
     block::BlockFormat,
     bucket::{BucketError, ObjectStore, Ownership, RESTORED_MARK_FILE},
@@ -57,7 +61,7 @@ pub(super) async fn remember_thanos(
 ) -> Result<(), BucketError> {
     let is_asked = catalog.ownership.owner.is_some() && settings.block_format == Some(BlockFormat::Thanos);
     // A replacement for Thanos's compactor leaves the evidence in its own blocks.
-    let has_written = catalog.has_thanos_blocks && !settings.keeps_copy_labels;
+    let has_written = catalog.has_thanos_blocks && settings.copy_labels != CopyLabels::AsThanos;
     match !catalog.ownership.is_read_by_thanos && (is_asked || has_written) {
         true => Ownership::add_thanos(store).await,
         false => Ok(()),

@@ -255,7 +255,7 @@ impl BlockEditor {
         if own.resolution > 0
             || own.level > 1
             || own.no_query
-            || self.settings.keeps_copy_labels
+            || self.settings.keeps_copy_labels()
             || live.values().any(|other| other.meta.is_of_thanos())
         {
             return Vec::new();

@@ -46,6 +46,17 @@ pub enum Scope {
     Cleanup,
 }
 
+/// What a merge does with the external labels that distinguish ring copies, unless a [`Deduplication`] names them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyLabels {
+    /// Removes them, and so merges the copies.
+    Removed,
+    /// Keeps them, because Thanos reads the bucket.
+    Kept,
+    /// Keeps them, and the result counts as a block that Thanos wrote.
+    AsThanos,
+}
+
 /// Settings of a compactor.
 #[derive(Debug, Clone)]
 pub struct CompactorSettings {
@@ -65,9 +76,8 @@ pub struct CompactorSettings {
     pub deduplication: Option<Deduplication>,
     /// Whether the replica labels are also looked for among series labels. Thanos looks only at external ones.
     pub deduplicates_series_labels: bool,
-    /// Whether to keep the labels that distinguish ring copies, as Thanos does, unless [`Self::deduplication`] names
-    /// them. Otherwise the copies are merged.
-    pub keeps_copy_labels: bool,
+    /// What merges do with the labels that distinguish ring copies.
+    pub copy_labels: CopyLabels,
     /// Whether nobody asked for this compactor. It then does nothing while the bucket has recent blocks from one that
     /// was asked for, and takes back only its own expiries.
     pub is_default: bool,
@@ -110,7 +120,7 @@ impl CompactorSettings {
             selector: Default::default(),
             deduplication: None,
             deduplicates_series_labels: true,
-            keeps_copy_labels: false,
+            copy_labels: CopyLabels::Removed,
             is_default: false,
             id: String::new(),
             scope: Scope::All,
@@ -131,6 +141,10 @@ impl CompactorSettings {
         dirs.find_map(|dir| fs.free_space(dir).ok()).unwrap_or(u64::MAX)
     }
 
+    pub(super) fn keeps_copy_labels(&self) -> bool {
+        self.copy_labels != CopyLabels::Removed
+    }
+
     /// The partition of a block, or that of all series if the partitions must not be compacted separately.
     pub(super) fn usable_partition(&self, meta: &BlockInfo) -> Partition {
         let partition = Partition::of(meta);
@@ -142,7 +156,7 @@ impl CompactorSettings {
         let is_separable = !(self.deduplicates_series_labels || thins) || self.replica_labels().iter().all(is_local);
         // Blocks that keep their copy labels are not compacted by partition, because Thanos's store gateway chooses one
         // resolution for all blocks with the same labels.
-        if is_separable && !self.keeps_copy_labels {
+        if is_separable && !self.keeps_copy_labels() {
             partition
         } else {
             Partition::default()

@@ -47,7 +47,7 @@ pub struct LocalData {
     pub labels: Labels,
     /// For [`Tenant::all`], the labels of each tenant's blocks.
     pub label_sets: BTreeSet<Labels>,
-    /// The receiver's intact local blocks in and around the queried range that are not about to be deleted.
+    /// The receiver's intact local blocks in and around the queried range.
     pub blocks: Vec<Ulid>,
     /// The copy labels of the other ring members, which serve their own blocks.
     pub peers: Vec<String>,

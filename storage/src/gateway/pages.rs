@@ -172,7 +172,7 @@ impl RemoteShard<'_> {
             let Some(mut bytes) = bytes else { continue };
             shared.metrics.needed_bytes.inc_by(bytes.len() as u64);
             for want in &fetch.wants {
-                let (page, mut stored) = (
+                let (page, stored) = (
                     &self.directory.pages[want.number],
                     bytes.split_to((want.end - want.begin) as usize),
                 );
@@ -180,7 +180,7 @@ impl RemoteShard<'_> {
                 if opened.is_err()
                     && let Some(corrected) = Box::pin(self.correct(shared, want.number, &stored)).await
                 {
-                    (opened, stored) = (page.open(corrected.clone()), corrected);
+                    opened = page.open(corrected);
                 }
                 let opened = opened.map_err(|error| self.damaged(error));
                 let Some(records) = gaps.tolerate("a part of a block", opened)? else {
@@ -188,9 +188,7 @@ impl RemoteShard<'_> {
                 };
                 assembler.add(&page.records, &records)?;
                 if caching == Caching::On {
-                    shared
-                        .cache
-                        .put(self.part(want.number), Bytes::copy_from_slice(&stored));
+                    shared.cache.put(self.part(want.number), records.to_cached());
                 }
             }
         }
@@ -233,7 +231,7 @@ impl RemoteShard<'_> {
             let page = &self.directory.pages[number];
             match shared
                 .cache
-                .get_intact(&self.part(number), |stored| page.open(stored.clone()).ok())
+                .get_intact(&self.part(number), |cached| page.open_cached(cached))
             {
                 Some((_, records)) => {
                     shared.metrics.cache_hits.inc();

@@ -149,7 +149,8 @@ fn bucket_for_thanos_keeps_its_format_and_an_existing_one_is_left_alone_until_it
     upload(&node, 40)?;
     await_blocks(&site, 3, 1)?;
     node.kill()?;
-    let node = founder.start()?;
+    // The chart's single mode asks for the compactor.
+    let node = founder.with("--compact.enable").start()?;
     upload(&node, 80)?;
     await_blocks(&site, 6, 1)?;
     for (_, meta) in site.live_blocks()? {

@@ -32,7 +32,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 use storage::chunk::{ChunkSamples, encode_samples};
@@ -52,6 +52,8 @@ pub(super) enum Fault {
     MissesBlocks,
     /// The node deletes its local blocks after it has listed them.
     DeletesLocalBlocks,
+    /// The node deletes its local blocks after its gateway has skipped their copies once.
+    Evicts,
     /// The node finishes draining after it has listed its data, so it refuses to read only local data.
     HandsOver,
     /// Every read fails after its first series.
@@ -76,6 +78,7 @@ pub(super) struct Node {
     pub view: AtomicU64,
     pub fault: Mutex<Option<Fault>>,
     block_reads: Mutex<Vec<String>>,
+    has_evicted: AtomicBool,
 }
 
 impl Node {
@@ -114,7 +117,7 @@ impl Node {
         *self.fault.lock() == Some(fault)
     }
 
-    fn fanout(self: &Arc<Self>) -> Arc<Fanout> {
+    pub(super) fn fanout(self: &Arc<Self>) -> Arc<Fanout> {
         let own = Fanout::new(Vec::new());
         own.set_sources(self.sources(), 0);
         Arc::new(own)
@@ -148,7 +151,8 @@ impl Part {
             return Err(SelectError::unavailable(ErrorKind::HandedOver.because("handed over")));
         }
         let is_missed = (node.has(Fault::MissesBlocks) && request.origin().is_some())
-            || (node.has(Fault::DeletesLocalBlocks) && is_local);
+            || (node.has(Fault::DeletesLocalBlocks) && is_local)
+            || (node.has(Fault::Evicts) && (is_local || !node.has_evicted.swap(true, Ordering::SeqCst)));
         let blocks = if is_local { &node.local } else { &node.bucket };
         let is_requested = |id: &str| {
             if is_local {
@@ -263,6 +267,10 @@ impl SelectTenants for Part {
 
     fn tenants(&self) -> Vec<Tenant> {
         vec![Tenant::default()]
+    }
+
+    fn evicted_until(&self) -> Option<i64> {
+        self.0.has_evicted.load(Ordering::SeqCst).then_some(0)
     }
 }
 

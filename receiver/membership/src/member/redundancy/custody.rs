@@ -271,17 +271,13 @@ impl Membership {
                 self.env.clock.sleep(INTERVAL).await;
             }
         };
-        let is_shut = || self.gate.shut.load(Ordering::Acquire);
         let listed = async {
             self.wait_for_listings(self.peer_addresses(), sync_interval).await;
-            if is_shut() {
-                self.ingester.announce_hand_over();
-            }
-            // Meanwhile separate store gateways list the bucket, and running queries open the local copies.
+            // Separate store gateways do not report their listings.
             self.env.clock.sleep(sync_interval).await;
         };
         tokio::select! { biased; () = cancelled => return Ok(false), () = listed => {} }
-        if is_shut() {
+        if self.gate.shut.load(Ordering::Acquire) {
             self.ingester.hand_over().await.map_err(|error| error.to_string())?;
         }
         Ok(true)
