@@ -179,10 +179,9 @@ impl TenantSelect {
         let range = self.core.retained(&self.tenant, range);
         let mut items = FirstTexts::new(limit);
         if self.head_overlaps(range) {
-            let emptied = self.core.head.emptied_series(&self.tenant);
-            let selection = self.core.head.search_bounded(&self.tenant, &matchers).await?;
-            let (mut slots, index) = selection.exact(&self.core.head);
-            slots -= &emptied;
+            let mut selection = self.core.head.search_bounded(&self.tenant, &matchers).await?;
+            selection.remove_emptied(&self.core.head, &self.tenant);
+            let (slots, index) = selection.exact(&self.core.head);
             let postings = index.postings(&self.tenant).into_iter();
             let mut names = postings.flat_map(|postings| postings.names_among(&slots));
             names.try_for_each(|name| items.add(index.text(name)))?;
@@ -210,10 +209,9 @@ impl TenantSelect {
         let mut items = FirstTexts::new(limit);
         let is_known = self.core.head.index.read().symbol(&name).is_some();
         if is_known && self.head_overlaps(range) {
-            let emptied = self.core.head.emptied_series(&self.tenant);
             let head = &self.core.head;
             let mut selection = head.search_bounded(&self.tenant, &matchers).await?;
-            selection.exclude(&emptied);
+            selection.remove_emptied(head, &self.tenant);
             if matchers.is_empty() {
                 let budget = self.core.env.memory();
                 selection.all_values((head, budget), &name, limit, &mut items).await?;

@@ -10,50 +10,59 @@ use axum::{
 use futures::stream;
 use http_body_util::{BodyExt as _, StreamBody};
 use model::env::{Env, unless};
+use std::future::ready;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument as _;
 
 /// Handles a request on the query runtime. The work is cancelled when the caller stops waiting for the response.
 pub(super) async fn handle(State(env): State<Env>, request: Request, next: Next) -> Response {
-    let (mut sender, response) = oneshot::channel();
-    let work = async move {
-        if let Some(response) = unless(next.run(request), sender.closed()).await {
-            // The send fails only if the caller has just gone away.
-            drop(sender.send(response));
-        }
-    };
-    env.spawn.question("answer", Box::pin(work.in_current_span()));
-    let failed = |_| {
-        (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "the query failed; see the server log\n",
-        )
-            .into_response()
-    };
-    response.await.unwrap_or_else(failed)
+    run(&env, request, next, |response| (response, ready(()))).await
 }
 
 /// Like [`handle`], but also produces a streamed body on the query runtime, one frame ahead of the caller.
 pub(super) async fn stream(State(env): State<Env>, request: Request, next: Next) -> Response {
-    let response = handle(State(env.clone()), request, next).await;
-    if response.body().is_end_stream() {
-        // Return an empty response unchanged: a gRPC error consists only of headers, so no body frame may follow.
-        return response;
-    }
-    response.map(|mut body| {
+    let split = |mut response: Response| {
         let (sender, mut frames) = mpsc::channel(1);
-        let work = async move {
-            while let Some(Some(frame)) = unless(body.frame(), sender.closed()).await {
-                if sender.send(frame).await.is_err() {
-                    return;
-                }
-            }
+        // Leave an empty response unchanged: a gRPC error consists only of headers, so no body frame may follow.
+        let body = (!response.body().is_end_stream()).then(|| {
+            let forwarded = StreamBody::new(stream::poll_fn(move |context| frames.poll_recv(context)));
+            std::mem::replace(response.body_mut(), Body::new(forwarded))
+        });
+        let forward = async move {
+            let Some(mut body) = body else { return };
+            while let Some(Some(frame)) = unless(body.frame(), sender.closed()).await
+                && sender.send(frame).await.is_ok()
+            {}
         };
-        env.spawn.question("frames", Box::pin(work));
-        Body::new(StreamBody::new(stream::poll_fn(move |context| {
-            frames.poll_recv(context)
-        })))
-    })
+        (response, forward)
+    };
+    run(&env, request, next, split).await
+}
+
+/// `split` gives the response to return, and the work with which the task continues.
+async fn run<F: Future<Output = ()> + Send + 'static>(
+    env: &Env,
+    request: Request,
+    next: Next,
+    split: fn(Response) -> (Response, F),
+) -> Response {
+    let (mut sender, response) = oneshot::channel();
+    let span = tracing::Span::current();
+    let work = async move {
+        if let Some((response, rest)) = unless(next.run(request).instrument(span), sender.closed())
+            .await
+            .map(split)
+            && sender.send(response).is_ok()
+        {
+            rest.await;
+        }
+    };
+    env.spawn.question("answer", Box::pin(work));
+    let failed = (
+        StatusCode::INTERNAL_SERVER_ERROR,
+        "the query failed; see the server log\n",
+    );
+    response.await.unwrap_or_else(|_| failed.into_response())
 }
 
 #[cfg(test)]

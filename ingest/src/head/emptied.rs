@@ -1,9 +1,9 @@
 //! Finds the series that a deletion left without samples. They stay in the index for a while, but label lookups must
 //! not show them.
 //!
-//! Nothing is persisted: a tenant's first lookup examines all of its series, and later ones only the candidates.
+//! Nothing is persisted: at first all series of a tenant are candidates, until a lookup finds them with samples.
 
-use super::{Head, shard::Shard};
+use super::Head;
 use model::{tenant::Tenant, time::TimeRange};
 use roaring::RoaringBitmap;
 
@@ -22,20 +22,15 @@ impl Head {
         }
     }
 
-    /// Returns the slots of the tenant's series that have no samples in the head. The result includes at least all
-    /// series that a deletion emptied.
-    pub(crate) fn emptied_series(&self, tenant: &Tenant) -> RoaringBitmap {
+    /// Removes from `slots` those of the tenant's series that a deletion left without samples in the head, and possibly
+    /// others that have none.
+    pub(crate) fn remove_emptied(&self, tenant: &Tenant, slots: &mut RoaringBitmap) {
         let is_known = self.emptied.lock().contains_key(tenant);
         let all = (!is_known).then(|| self.find(tenant, &[]).exact(self).0);
         let mut emptied = self.emptied.lock();
         let candidates = emptied.entry(tenant.clone()).or_insert_with(|| all.unwrap_or_default());
-        // A candidate series may have left the head, and its shard may have shrunk since, so `row` can be out of
-        // bounds.
-        let is_empty = |slot: &u32| {
-            let check = |shard: &mut Shard, row| row < shard.hot.len() && !shard.has_samples(row, TimeRange::ALL);
-            self.with(*slot, check) == Some(true)
-        };
-        *candidates = candidates.iter().filter(is_empty).collect();
-        candidates.clone()
+        let selected = &*candidates & &*slots;
+        *candidates -= self.filter(&selected, |shard, row| shard.has_samples(row, TimeRange::ALL));
+        *slots -= &*candidates;
     }
 }

@@ -67,9 +67,9 @@ impl Selection {
         self.slots = head.filter(&self.slots, |shard, row| shard.hot[row].marks & MARK_INACTIVE == 0);
     }
 
-    /// Removes the series in `slots`.
-    pub(crate) fn exclude(&mut self, slots: &RoaringBitmap) {
-        self.slots -= slots;
+    /// Removes the series that a deletion left without samples.
+    pub(crate) fn remove_emptied(&mut self, head: &Head, tenant: &Tenant) {
+        head.remove_emptied(tenant, &mut self.slots);
     }
 
     /// How many candidates there are.

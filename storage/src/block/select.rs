@@ -309,7 +309,7 @@ impl IdentifiedSet for BlockSet {
     }
 
     fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn SeriesListing>> {
-        let scan = self.scan.take_if(|_| !self.labels_only && self.left == usize::MAX);
+        let scan = self.scan.take_if(|_| self.left == usize::MAX);
         Vec::from_iter(scan.map(|scan| Box::new(BlockInventory::new(self, scan, listing)) as _))
     }
 

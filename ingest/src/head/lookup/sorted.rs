@@ -206,7 +206,7 @@ mod tests {
 
         fn values(&self, tenant: &Tenant, except: &[u32], limit: usize) -> Vec<String> {
             let (mut selection, mut found) = (self.0.find(tenant, &[]), FirstTexts::new(limit));
-            selection.exclude(&except.iter().collect());
+            selection.slots -= except.iter().collect::<RoaringBitmap>();
             futures::executor::block_on(selection.all_values((&self.0, &self.1), "id", limit, &mut found)).unwrap();
             found.into_list(Vec::new()).items
         }

@@ -25,6 +25,7 @@ pub(super) struct BlockInventory {
     tombstones: Arc<Tombstones>,
     scan: Scan,
     range: TimeRange,
+    labels_only: bool,
     describer: Describer,
     key: u64,
     /// The IDs of the series listed so far, in listing order.
@@ -39,6 +40,7 @@ impl BlockInventory {
             tombstones: set.tombstones.clone(),
             scan: scan.identifying(None),
             range: set.range,
+            labels_only: set.labels_only,
             describer: Describer::new(listing),
             key: listing.key,
             ids: Vec::new(),
@@ -57,7 +59,7 @@ impl BlockInventory {
     }
 
     fn contents(&self, id: u32, chunks: &[ChunkRef]) -> Result<Contents, SelectError> {
-        if !self.tombstones.of(id).is_empty() {
+        if !chunks.is_empty() && !self.tombstones.of(id).is_empty() {
             return digest::of_samples(&self.remains(id, chunks.to_vec()), self.key);
         }
         let mut contents = Contents::default();
@@ -88,6 +90,7 @@ impl SeriesListing for BlockInventory {
             if !tombstones.is_empty() && own.iter().all(is_gone) {
                 return;
             }
+            let own = if self.labels_only { &[] } else { own };
             for chunk in own {
                 block
                     .segment(chunk)
@@ -120,6 +123,7 @@ impl SeriesListing for BlockInventory {
         let found = self.scan.next_batch(&self.block.index, numbers.len());
         for found in found.map_err(|error| self.block.corrupt(error))? {
             let chunks: Chunks = match self.tombstones.of(found.id) {
+                _ if self.labels_only => Chunks::new(),
                 [] => (found.chunks.iter().map(|chunk| self.block.load(chunk))).collect::<Result<_, _>>()?,
                 _ => self.remains(found.id, found.chunks).chunks()?.into(),
             };
