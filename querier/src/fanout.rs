@@ -113,6 +113,7 @@ pub struct Unqueried {
 }
 
 /// Presents several sources as one. The sources may be changed while queries run.
+#[derive(Clone)]
 pub struct Fanout {
     groups: watch::Sender<Groups>,
     options: Options,
@@ -413,6 +414,7 @@ impl Fanout {
                 local_count,
                 is_sole: sources.len() == 1 && incomplete_reason.is_none() && !self.has_gaps(),
             },
+            fanout: Arc::new(self.clone()),
             tenant: tenant.clone(),
             trace: Trace::default(),
             sources,
@@ -429,7 +431,7 @@ impl SelectTenants for Fanout {
     }
 
     fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
-        replicas::checked(self, self.current(tenant, resolution))
+        Arc::new(self.current(tenant, resolution).narrowed())
     }
 
     fn tenants(&self) -> Vec<Tenant> {
@@ -447,6 +449,8 @@ impl SelectTenants for Fanout {
 /// One tenant's view of the sources.
 #[derive(Clone)]
 struct TenantFanout {
+    /// What the view was taken from.
+    fanout: Arc<Fanout>,
     tenant: Tenant,
     sources: Arc<[Source]>,
     topology: Topology,
@@ -587,11 +591,11 @@ pub(crate) fn stored_bytes(batch: &[Series]) -> Result<u64, SelectError> {
 
 impl Select for TenantFanout {
     fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        Box::pin(async move { self.read_traced(&request, None).await.map(read::outcome_of_select) })
+        Box::pin(async move { self.read(&request, None).await.map(read::outcome_of_select) })
     }
 
     fn select_identified(&self, request: &SelectRequest, key: u64) -> Option<Pending<'_, Box<dyn IdentifiedSet>>> {
-        request.origin().filter(|_| self.topology.is_local())?;
+        request.origin().filter(|_| self.is_own())?;
         Some(Box::pin(self.select_origin(request.clone(), key)))
     }
 
@@ -601,7 +605,7 @@ impl Select for TenantFanout {
             false => Box::pin(async move {
                 // The series may be streamed later, so confirm now, with 0 bytes, that this read counts its bytes.
                 work.count_bytes.iter().try_for_each(|count| count(0))?;
-                self.read_traced(request, Some(work)).await
+                self.read(request, Some(work)).await
             }),
         }
     }
@@ -612,7 +616,7 @@ impl Select for TenantFanout {
 
     fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
         let query = LabelQuery::new(None, matchers, range, limit);
-        Box::pin(self.without_eviction(move || self.labels(query.clone())))
+        self.look_up(move |fanout| fanout.labels(query.clone()))
     }
 
     fn label_values(
@@ -623,14 +627,15 @@ impl Select for TenantFanout {
         limit: usize,
     ) -> Pending<'_, LabelList> {
         let query = LabelQuery::new(Some(name), matchers, range, limit);
-        Box::pin(self.without_eviction(move || self.labels(query.clone())))
+        self.look_up(move |fanout| fanout.labels(query.clone()))
     }
 
     fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        Box::pin(self.without_eviction(move || self.all_exemplars(selectors.clone(), range)))
+        self.look_up(move |fanout| fanout.all_exemplars(selectors.clone(), range))
     }
 
     fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        Box::pin(self.without_eviction(move || self.all_metadata(family.clone())))
+        // Metadata stays on whichever member received it.
+        (self.widened()).look_up(move |fanout| fanout.all_metadata(family.clone()))
     }
 }

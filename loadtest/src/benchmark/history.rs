@@ -6,7 +6,12 @@ use crate::{
         deployment::{Deployment, ROUNDS, median},
         target::{Binaries, Contestant},
     },
-    harness::{api::seconds, clock::now_ms, http::form, process::Server},
+    harness::{
+        api::seconds,
+        clock::now_ms,
+        http::form,
+        process::{Server, narthex_binary},
+    },
     workload::{
         requests::{GRAPHS, HOUR_MS, METRICS, Metric, REPLICA_LABEL, SLO_WINDOWS},
         wire::AnySeries,
@@ -14,7 +19,7 @@ use crate::{
 };
 use anyhow::{Context, ensure};
 use model::{label::Labels, sample::SampleBuffer};
-use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fs, path::Path, process::Command, sync::Arc};
 use storage::{
     block::{BlockMeta, BlockWriter},
     chunk::encode_samples,
@@ -74,6 +79,17 @@ fn link(from: &Path, to: &Path) -> anyhow::Result<()> {
         } else {
             fs::hard_link(entry.path(), to.join(entry.file_name()))?;
         }
+    }
+    Ok(())
+}
+
+/// Gives the blocks in `bucket` the format that they have in a new installation.
+fn convert(bucket: &Path) -> anyhow::Result<()> {
+    let bucket = format!("--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}");
+    for tool in [["convert", "--to=columnar"], ["cleanup", "--delete-delay=0s"]] {
+        let mut command = Command::new(narthex_binary()?);
+        let output = command.args(["tools", "bucket"]).args(tool).arg(&bucket).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
     Ok(())
 }
@@ -154,9 +170,12 @@ pub(crate) fn run(dir: &Path, binaries: &Binaries) -> anyhow::Result<String> {
         .with("--storage.tsdb.max-block-duration=2h");
     fs::create_dir_all(&prometheus.data)?;
     let stored = write_blocks(&all, start, edge, &prometheus.data)?;
+    let converted = dirs[2].path().join("converted");
+    link(&prometheus.data, &converted)?;
+    convert(&converted)?;
     let mut deployments = Vec::new();
     for (dir, nodes) in dirs[2..].iter().zip([1, 3]) {
-        link(&prometheus.data, &dir.path().join("bucket"))?;
+        link(&converted, &dir.path().join("bucket"))?;
         let flag = format!("--query.replica-label={REPLICA_LABEL}");
         deployments.push(Deployment::narthex(dir.path(), nodes, &[&flag])?);
     }

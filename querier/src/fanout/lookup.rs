@@ -18,7 +18,7 @@ const FIRST_LABELS_TIMEOUT: Duration = Duration::from_millis(50);
 type LabelCall<'a> = MaybeDone<BoxFuture<'a, Result<LabelList, SelectError>>>;
 
 impl TenantFanout {
-    pub(super) async fn labels(&self, query: LabelQuery) -> Result<LabelList, SelectError> {
+    pub(super) async fn labels(self, query: LabelQuery) -> Result<LabelList, SelectError> {
         let mut failures = self.failures_of(&query.matchers, query.range)?;
         let (mut first, known) = self.first_labels(&query).await;
         let call = |source: usize| -> BoxFuture<'_, _> {
@@ -87,7 +87,7 @@ impl TenantFanout {
     }
 
     pub(super) async fn all_exemplars(
-        &self,
+        self,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Listed<ExemplarSeries>, SelectError> {
@@ -98,7 +98,7 @@ impl TenantFanout {
         Ok(merge(lists, &failures, |lists| merge_exemplars(joined(lists))))
     }
 
-    pub(super) async fn all_metadata(&self, family: Option<String>) -> Result<Listed<Metadata>, SelectError> {
+    pub(super) async fn all_metadata(self, family: Option<String>) -> Result<Listed<Metadata>, SelectError> {
         let mut failures = self.failures_of(&[], TimeRange::ALL)?;
         let call = |source: usize| self.selects[source].metadata(family.clone());
         let lists = self.call_all(&mut failures, call).await?;

@@ -205,19 +205,6 @@ impl Trace {
         record.map(|record| Self(Some(record)))
     }
 
-    /// Returns the record of the latest read of `request`.
-    pub(super) fn latest(tenant: &Tenant, request: &SelectRequest) -> Self {
-        let find = |recorder: &Arc<Recorder>| {
-            let selector = selectors_to_query(std::slice::from_ref(&request.matchers));
-            let is_same = |record: &&Arc<Record>| {
-                let report = record.report.lock();
-                (&report.selector, &report.tenant) == (&selector, tenant) && report.range.overlaps(request.needed())
-            };
-            recorder.reads.lock().iter().rfind(is_same).cloned()
-        };
-        Self(RECORDER.try_with(find).ok().flatten())
-    }
-
     pub(super) fn add_repeat(&self, reason: Repeat) {
         (self.0.iter()).for_each(|record| record.report.lock().repeats.push(reason));
     }

@@ -1,4 +1,4 @@
-//! Plans and runs the read of a selector, and plans it again if the plan fails. Each [`Repeat`] rules a plan out.
+//! The loop that plans and runs a read, and plans it again. Each [`Repeat`] rules a plan out, or has newer sources.
 
 use super::{
     TenantFanout,
@@ -9,11 +9,13 @@ use super::{
     selector_hash,
 };
 use crate::merge::OnFailure as _;
+use futures::{TryFutureExt as _, future::BoxFuture};
 use model::{
     label::Labels,
     select::{
         Pending, PushDown, PushedDown, ReadySet, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer,
     },
+    time::Timestamp,
 };
 
 /// Why an attempt has ended without a result.
@@ -34,56 +36,75 @@ fn is_retryable(error: &SelectError) -> bool {
 }
 
 impl TenantFanout {
-    /// Reads a selector, and records a trace if the query asked for an explanation. Without `work`, the outcome is
-    /// always [`PushedDown::Series`].
-    pub(super) async fn read_traced(
-        &self,
-        request: &SelectRequest,
-        work: Option<&PushDown>,
-    ) -> SelectResult<PushedDown> {
-        let mut traced = self.clone();
-        if !self.options.is_nested {
-            let names = self.sources.iter().map(|source| &source.name);
-            traced.trace =
-                match work.and_then(|work| Trace::resume(&self.tenant, request, work.whole_range?, names.clone())) {
-                    Some(trace) => trace,
-                    None => Trace::begin((&self.tenant, request, self.resolution), names)?,
-                };
-        }
-        let total = traced.trace.total();
-        let outcome = total.run(traced.read(request, work, Vec::new())).await?;
-        outcome.try_map(|set| Ok(total.set(set)))
-    }
-
-    fn read<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        work: Option<&'a PushDown>,
+    /// Makes `attempt` until nothing calls for a repeat. `request` is the selector that it reads, if any.
+    async fn repeating<T, F: Future<Output = Result<T, Stop>>>(
+        mut self,
+        request: Option<&SelectRequest>,
         mut repeats: Vec<Repeat>,
-    ) -> Pending<'a, PushedDown> {
-        Box::pin(async move {
-            loop {
-                match self.without_eviction(|| self.attempt(request, work, &repeats)).await {
-                    Ok(outcome) => return Ok(outcome),
+        attempt: impl Fn(Self, Vec<Repeat>) -> F,
+    ) -> SelectResult<T> {
+        loop {
+            let evicted_until = self.evicted_until();
+            let outcome = attempt(self.clone(), repeats.clone()).await;
+            if let Some(reason) = self.missed_replica().await {
+                self.trace.add_repeat(reason);
+                self = match request {
+                    Some(request) => self.widened().traced(request, None)?,
+                    None => self.widened(),
+                };
+            } else if self.evicted_until() != evicted_until {
+                self.trace.add_repeat(Repeat::BlocksEvicted);
+            } else {
+                match outcome {
+                    Ok(response) => return Ok(response),
                     Err(Stop::Failed(error)) => return Err(error),
                     Err(Stop::Repeat(reason)) => repeats.push(reason),
                 }
             }
-        })
+        }
     }
 
-    /// Makes `call`, and repeats it if this process deleted local blocks meanwhile. Its gateway may have skipped their
-    /// copies in the bucket.
-    pub(super) async fn without_eviction<F: Future>(&self, call: impl Fn() -> F) -> F::Output {
+    fn evicted_until(&self) -> Option<Timestamp> {
         let local = &self.sources[..self.topology.local_count];
-        let evicted_until = || local.iter().find_map(|source| source.select.evicted_until());
-        loop {
-            let (before, response) = (evicted_until(), call().await);
-            if evicted_until() == before {
-                return response;
-            }
-            self.trace.add_repeat(Repeat::BlocksEvicted);
+        local.iter().find_map(|source| source.select.evicted_until())
+    }
+
+    /// Makes a call for a list.
+    pub(super) fn look_up<T: Send + 'static, F: Future<Output = SelectResult<T>> + Send + 'static>(
+        &self,
+        call: impl Fn(Self) -> F + Send + Sync + 'static,
+    ) -> Pending<'static, T> {
+        Box::pin((self.clone()).repeating(None, Vec::new(), move |fanout, _| call(fanout).err_into()))
+    }
+
+    /// Reads a selector. Without `work`, the outcome is always [`PushedDown::Series`].
+    pub(super) async fn read(&self, request: &SelectRequest, work: Option<&PushDown>) -> SelectResult<PushedDown> {
+        let attempt = |fanout: Self, repeats| async move {
+            let total = fanout.trace.total();
+            let outcome = total.run(fanout.into_attempt(request, work, repeats)).await?;
+            Ok(outcome.try_map(|set| SelectResult::Ok(total.set(set)))?)
+        };
+        let traced = self.clone().traced(request, work)?;
+        traced.repeating(Some(request), Vec::new(), attempt).await
+    }
+
+    /// Starts to record the read, if the query asked for an explanation.
+    fn traced(mut self, request: &SelectRequest, work: Option<&PushDown>) -> SelectResult<Self> {
+        if !self.options.is_nested {
+            let names = self.sources.iter().map(|source| &source.name);
+            let resumed = work.and_then(|work| Trace::resume(&self.tenant, request, work.whole_range?, names.clone()));
+            self.trace = resumed.map_or_else(|| Trace::begin((&self.tenant, request, self.resolution), names), Ok)?;
         }
+        Ok(self)
+    }
+
+    fn into_attempt<'a>(
+        self,
+        request: &'a SelectRequest,
+        work: Option<&'a PushDown>,
+        repeats: Vec<Repeat>,
+    ) -> BoxFuture<'a, Result<PushedDown, Stop>> {
+        Box::pin(async move { self.attempt(request, work, &repeats).await })
     }
 
     /// Records that `error` makes the read repeat for `reason`.
@@ -153,9 +174,8 @@ impl TenantFanout {
                 drop(sessions);
                 let has_failed = repeats.contains(&Repeat::SourceFailed);
                 if assignment.is_everything {
-                    // The caller may have received some series in order, and a limit counts those.
-                    let set = self.merge_everything(request, has_failed).await?;
-                    return Ok(PushedDown::Series(set));
+                    let failures = self.failures_of(&request.matchers, request.needed())?;
+                    return Ok(PushedDown::Series(self.merge(request, &assignment, failures).await?));
                 }
                 match self.merge(request, &assignment, failures).await {
                     Ok(set) if has_failed || self.topology.is_local() => set,
@@ -218,7 +238,8 @@ impl SetLayer for Resuming {
             Err(error) => match self.read.take_if(|_| is_retryable(&error)) {
                 Some((fanout, request)) => {
                     let repeats = vec![fanout.repeat_after(&error, Repeat::SourceFailed)];
-                    fanout.read(&request, None, repeats).await.map(|outcome| {
+                    let attempt = |fanout: TenantFanout, repeats| fanout.into_attempt(&request, None, repeats);
+                    fanout.repeating(Some(&request), repeats, attempt).await.map(|outcome| {
                         *inner = outcome_of_select(outcome);
                         Vec::new()
                     })

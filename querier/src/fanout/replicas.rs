@@ -1,188 +1,66 @@
-//! Chooses the replicas that the reads of a tenant query, and repeats a read that has missed one.
+//! Chooses the replicas that the reads of a tenant query.
 //!
 //! A read skips the replicas that have none of the tenant's data, and cannot query a member that this process has not
 //! discovered yet. Only the responses show whether either choice was out of date.
 
-use super::{Fanout, Groups, Source, TenantFanout, observed::Trace, plan::Repeat};
+use super::{Groups, Source, TenantFanout, plan::Repeat};
 use futures::{FutureExt as _, future::select};
-use model::{
-    matcher::Matcher,
-    metadata::Metadata,
-    select::{
-        DistributedSource, ExemplarSeries, LabelList, Listed, Pending, PushDown, PushedDown, Select, SelectRequest,
-        SelectResult, SeriesSet,
-    },
-    time::TimeRange,
-};
 use std::{
-    collections::BTreeSet,
     pin::pin,
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
 };
 
-/// Wraps `all`, which has the current sources of `fanout`, if a read of it can miss a replica.
-pub(super) fn checked(fanout: &Fanout, all: TenantFanout) -> Arc<dyn Select> {
-    let some = narrowed(&all);
-    if some.is_none() && (all.topology.is_local() || all.options.replica_check.read().is_none()) {
-        return Arc::new(all);
+impl TenantFanout {
+    /// Leaves out the replicas that have no data of the tenant.
+    pub(super) fn narrowed(mut self) -> Self {
+        let Some(left_out) = self.options.uninvolved(&self.tenant) else {
+            return self;
+        };
+        let is_kept = |index: &usize| {
+            let source = &self.sources[*index];
+            *index < self.topology.local_count || !source.replicated || !left_out.contains(&*source.name)
+        };
+        let kept = Vec::from_iter((0..self.sources.len()).filter(is_kept));
+        self.sources = kept.iter().map(|index| self.sources[*index].clone()).collect();
+        self.selects = kept.iter().map(|index| self.selects[*index].clone()).collect();
+        self.topology.peers = kept.iter().map(|index| self.topology.peers[*index].clone()).collect();
+        self.options.left_out = Some(Arc::new(left_out));
+        self
     }
-    Arc::new(Replicas::new(fanout, some, all))
-}
 
-/// Returns `all` without the replicas that have no data of its tenant, if there are any.
-fn narrowed(all: &TenantFanout) -> Option<TenantFanout> {
-    let left_out = all.options.uninvolved(&all.tenant)?;
-    let is_kept = |index: &usize| {
-        let source = &all.sources[*index];
-        *index < all.topology.local_count || !source.replicated || !left_out.contains(&*source.name)
-    };
-    let (kept, mut some) = (Vec::from_iter((0..all.sources.len()).filter(is_kept)), all.clone());
-    some.sources = kept.iter().map(|index| all.sources[*index].clone()).collect();
-    some.selects = kept.iter().map(|index| all.selects[*index].clone()).collect();
-    some.topology.peers = kept.iter().map(|index| all.topology.peers[*index].clone()).collect();
-    some.options.left_out = Some(Arc::new(left_out));
-    Some(some)
-}
+    /// Returns the view over all sources that are known by now.
+    pub(super) fn widened(&self) -> Self {
+        self.fanout.current(&self.tenant, self.resolution)
+    }
 
-/// The sources that a call goes to.
-#[derive(Clone, Copy)]
-enum Scope {
-    /// Those that may have series of the tenant.
-    Involved,
-    All,
-}
-
-struct Replicas {
-    fanout: Fanout,
-    /// The sources that may have the tenant's data; `None` if all may.
-    some: Option<TenantFanout>,
-    /// The sources that were known when the query started.
-    all: TenantFanout,
-    /// What replaces this value once a further member is discovered.
-    successor: OnceLock<Box<Self>>,
-}
-
-impl Replicas {
-    fn new(fanout: &Fanout, some: Option<TenantFanout>, all: TenantFanout) -> Self {
-        let (groups, options) = (fanout.groups.clone(), fanout.options.clone());
-        Self {
-            fanout: Fanout { groups, options },
-            some,
-            all,
-            successor: OnceLock::new(),
+    /// After the sources have responded, returns why the read must be repeated with [`Self::widened`], if it must.
+    pub(super) async fn missed_replica(&self) -> Option<Repeat> {
+        if let Some(left_out) = &self.options.left_out
+            && !left_out.is_subset(&self.options.uninvolved(&self.tenant).unwrap_or_default())
+        {
+            return Some(Repeat::TenantMoved);
         }
+        let is_found = self.options.needs_unqueried.load(Ordering::SeqCst) && self.discover().await;
+        is_found.then_some(Repeat::MemberDiscovered)
     }
 
-    /// Makes `call` to the sources that may have the tenant's data, and repeats it as long as the responses show that
-    /// there are others. `request` is the selector that it reads, if any.
-    async fn read<'a, T>(
-        &'a self,
-        mut scope: Scope,
-        request: Option<&SelectRequest>,
-        call: impl Fn(&'a TenantFanout) -> Pending<'a, T>,
-    ) -> SelectResult<T> {
-        let mut current = self;
-        loop {
-            while let Some(successor) = current.successor.get() {
-                current = successor;
-            }
-            let sources = match (scope, &current.some) {
-                (Scope::Involved, Some(some)) => some,
-                _ => &current.all,
-            };
-            let response = call(sources).await;
-            let is_current = |left_out: &Arc<BTreeSet<String>>| {
-                left_out.is_subset(&sources.options.uninvolved(&sources.tenant).unwrap_or_default())
-            };
-            let reason = if !sources.options.left_out.iter().all(is_current) {
-                Repeat::TenantMoved
-            } else if current.discover().await {
-                Repeat::MemberDiscovered
-            } else {
-                return response;
-            };
-            scope = Scope::All;
-            if let Some(request) = request {
-                Trace::latest(&sources.tenant, request).add_repeat(reason);
-            }
-        }
-    }
-
-    /// If a read needed a member that it did not query, waits for the grace period for the fan-out to gain a replica.
-    /// Returns whether it did, and then sets the successor.
+    /// Waits for the grace period for the fan-out to gain a replica. Returns whether it did.
     async fn discover(&self) -> bool {
-        let Self { fanout, all, .. } = self;
-        if !all.options.needs_unqueried.load(Ordering::SeqCst) {
-            return false;
-        }
-        let is_new = |new: &Source| new.replicated && all.sources.iter().all(|known| known.name != new.name);
+        let is_new = |new: &Source| {
+            let is_left_out = self.options.left_out.iter().any(|names| names.contains(&*new.name));
+            new.replicated && !is_left_out && self.sources.iter().all(|known| known.name != new.name)
+        };
         let has_new = |groups: &Groups| groups.all.iter().any(is_new);
-        if let Some(grace_period) = &all.options.grace_period {
-            let mut groups = fanout.groups.subscribe();
+        if let Some(grace_period) = &self.options.grace_period {
+            let mut groups = self.fanout.groups.subscribe();
             let ended = groups.wait_for(|groups| groups.has_discovery_timed_out || has_new(groups));
             select(pin!(ended.map(drop)), grace_period.full()).await;
         }
-        fanout.groups.send_if_modified(|groups| {
+        self.fanout.groups.send_if_modified(|groups| {
             let is_first_timeout = !groups.has_discovery_timed_out && !has_new(groups);
             groups.has_discovery_timed_out |= is_first_timeout;
             is_first_timeout
         });
-        let is_found = has_new(&fanout.groups.borrow());
-        if is_found {
-            let current = || fanout.current(&all.tenant, all.resolution);
-            self.successor
-                .get_or_init(|| Box::new(Self::new(fanout, None, current())));
-        }
-        is_found
-    }
-}
-
-impl Select for Replicas {
-    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        Box::pin(async move {
-            self.read(Scope::Involved, Some(&request), |sources| {
-                sources.select(request.clone())
-            })
-            .await
-        })
-    }
-
-    fn select_distributed<'a>(&'a self, request: &'a SelectRequest, work: &'a PushDown) -> Pending<'a, PushedDown> {
-        Box::pin(self.read(Scope::Involved, Some(request), |sources| {
-            sources.select_distributed(request, work)
-        }))
-    }
-
-    fn distributed(&self) -> Option<&dyn DistributedSource> {
-        Some(&self.all)
-    }
-
-    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        Box::pin(self.read(Scope::Involved, None, move |sources| {
-            sources.label_names(matchers.clone(), range, limit)
-        }))
-    }
-
-    fn label_values(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> Pending<'_, LabelList> {
-        Box::pin(self.read(Scope::Involved, None, move |sources| {
-            sources.label_values(name.clone(), matchers.clone(), range, limit)
-        }))
-    }
-
-    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        Box::pin(self.read(Scope::Involved, None, move |sources| {
-            sources.exemplars(selectors.clone(), range)
-        }))
-    }
-
-    /// Asks all sources, because metadata stays on whichever member received it.
-    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        Box::pin(self.read(Scope::All, None, move |sources| sources.metadata(family.clone())))
+        has_new(&self.fanout.groups.borrow())
     }
 }

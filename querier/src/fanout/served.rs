@@ -19,7 +19,7 @@ impl DistributedSource for TenantFanout {
 
     fn view(&self) -> Option<BucketView> {
         let view = self.selects.iter().find_map(|select| select.bucket_view());
-        view.filter(|_| self.topology.is_local()).map(|view| BucketView {
+        view.filter(|_| self.is_own()).map(|view| BucketView {
             is_all: view.is_all && self.selects.len() == 1,
             ..view
         })
@@ -27,9 +27,14 @@ impl DistributedSource for TenantFanout {
 }
 
 impl TenantFanout {
+    /// Whether the fan-out has only the sources of this process, and not because others were left out.
+    pub(super) fn is_own(&self) -> bool {
+        self.topology.is_local() && self.options.left_out.is_none()
+    }
+
     async fn local_catalog(&self, request: &SelectRequest) -> Result<Option<Catalog>, SelectError> {
         self.failures(request.needed())?;
-        if !self.topology.is_local() {
+        if !self.is_own() {
             return Ok(None);
         }
         let mut all = Catalog::default();
