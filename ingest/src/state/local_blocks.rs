@@ -499,8 +499,10 @@ impl LocalBlocks {
         *dropped_until = until.max(*dropped_until);
     }
 
-    /// Records that the bucket has all blocks, and that their local copies are about to be deleted.
+    /// Records that the bucket has all blocks, and that their local copies are about to be deleted. They count as
+    /// evicted first: once the catalog promises nothing, the gateway must no longer rely on them.
     pub(crate) fn mark_handed_over(&self) {
+        self.mark_evicted(self.all().iter().map(|local| local.range().max).max());
         let added = self.added.load(Ordering::SeqCst);
         self.handed_over.store(added, Ordering::SeqCst);
     }

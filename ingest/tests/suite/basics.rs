@@ -564,7 +564,7 @@ async fn writes_to_a_data_directory_that_was_never_synced_survive_a_power_loss()
 }
 
 #[tokio::test]
-async fn deleting_local_blocks_raises_the_time_of_eviction_and_ends_the_local_coverage() {
+async fn handover_ends_the_local_coverage_before_the_catalog_promises_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());
     let ingester = world.open().await;
@@ -576,8 +576,19 @@ async fn deleting_local_blocks_raises_the_time_of_eviction_and_ends_the_local_co
         (local.since <= NOW, local.blocks.len())
     };
     assert_eq!((offered(), ingester.evicted_until()), ((true, 1), None));
-    ingester.hand_over().await.unwrap();
-    assert_eq!(offered(), (false, 0));
+    let (source, request) = (
+        ingester.tenant(&Tenant::default()),
+        SelectRequest::new(Vec::new(), TimeRange::ALL),
+    );
+    let offered_once_nothing_is_promised = async {
+        while source.catalog(&request).await.unwrap().unwrap().has_local {
+            tokio::task::yield_now().await;
+        }
+        offered()
+    };
+    let (handed_over, offered) = tokio::join!(ingester.hand_over(), offered_once_nothing_is_promised);
+    handed_over.unwrap();
+    assert_eq!(offered, (false, 0));
     assert!(ingester.evicted_until() >= Some(NOW));
 }
 

@@ -2,7 +2,7 @@
 
 use super::{
     json::Json,
-    result::{Steps, TASK_POINTS, points_of, tasks, write_histogram_point},
+    result::{Steps, TASK_POINTS, points_of, tasks, text_bytes, write_histogram_point},
 };
 use crate::{
     frontend::{Cut, Cutter, PointKind, Uncut},
@@ -17,9 +17,6 @@ use promql::{
     value::{MatrixSeries, Value},
 };
 use rayon::prelude::*;
-
-/// The usual length of a point in JSON.
-const POINT_TEXT_BYTES: usize = 32;
 
 type Response = Result<Evaluated, EvaluateError>;
 
@@ -64,7 +61,7 @@ fn cut(response: &Response, mut cutter: Cutter, is_parallel: bool) -> Cut {
     if !cutter.may_fit(points) {
         return Err(Uncut::Unmergeable);
     }
-    let _text = Hold::of(points * POINT_TEXT_BYTES).map_err(|_| Uncut::Unmergeable)?;
+    let _text = Hold::of(series.iter().map(text_bytes).sum()).map_err(|_| Uncut::Unmergeable)?;
     let steps = Steps::of(series);
     let fork = |series: &[MatrixSeries]| {
         let (mut fork, mut json) = (cutter.fork(), Json::new());

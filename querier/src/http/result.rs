@@ -14,15 +14,17 @@ use promql::value::{MatrixSeries, Point, Value, VectorSample};
 use rayon::prelude::*;
 use std::{sync::Arc, vec};
 
-/// The size at which one piece of a streamed response ends. A piece can be larger, because a series is never split.
+/// The size at which one piece of a streamed response ends.
 pub(super) const PIECE_BYTES: usize = 512 << 10;
 
 /// The number of points that one task of the thread pool encodes.
 pub(super) const TASK_POINTS: usize = 8192;
 
 /// Estimates the size of a series in JSON.
-fn text_bytes(series: &MatrixSeries) -> usize {
-    36 * series.floats.len() + 2048 * series.histograms.len() + series.labels.text_len() + 6 * series.labels.len() + 32
+pub(super) fn text_bytes(series: &MatrixSeries) -> usize {
+    let buckets = |histogram: &Histogram| 2 + histogram.positive_buckets.len() + histogram.negative_buckets.len();
+    let buckets: usize = series.histograms.iter().map(|(_, histogram)| buckets(histogram)).sum();
+    36 * series.floats.len() + 72 * buckets + series.labels.text_len() + 6 * series.labels.len() + 32
 }
 
 pub(super) fn points_of(series: &MatrixSeries) -> usize {
@@ -49,7 +51,8 @@ pub(super) struct ValueWriter {
 
 enum Rest {
     Vector(vec::IntoIter<VectorSample>),
-    Matrix(vec::IntoIter<MatrixSeries>, Steps),
+    /// The number counts the points of the first series that earlier pieces have.
+    Matrix(vec::IntoIter<MatrixSeries>, Steps, usize),
     Done,
 }
 
@@ -73,7 +76,7 @@ impl ValueWriter {
             Value::Vector(samples) => Rest::Vector(samples.into_iter()),
             Value::Matrix(series) => {
                 let steps = Steps::of(&series);
-                Rest::Matrix(series.into_iter(), steps)
+                Rest::Matrix(series.into_iter(), steps, 0)
             }
         };
         Self {
@@ -97,7 +100,16 @@ impl ValueWriter {
                 Rest::Vector(samples) => samples
                     .next()
                     .map(|sample| write_sample(json, &sample, self.has_layouts)),
-                Rest::Matrix(series, steps) => series.next().map(|series| write_series(json, &series, steps)),
+                Rest::Matrix(series, steps, written) => {
+                    let first = series.as_slice().first();
+                    *written = first
+                        .and_then(|first| write_series(json, first, steps, *written, end))
+                        .unwrap_or(0);
+                    if *written > 0 {
+                        return true;
+                    }
+                    series.next().map(drop)
+                }
                 Rest::Done => None,
             };
             if more.is_none() {
@@ -122,7 +134,7 @@ impl ValueWriter {
             writer.write(&mut json);
             vec![json.out]
         };
-        let Rest::Matrix(rest, steps) = &mut self.rest else {
+        let Rest::Matrix(rest, steps, 0) = &mut self.rest else {
             return serially(self);
         };
         let mut bytes = 0;
@@ -140,7 +152,7 @@ impl ValueWriter {
             let mut json = Json::new();
             json.out.reserve(series.iter().map(text_bytes).sum());
             for series in series {
-                write_series(&mut json, series, steps);
+                write_series(&mut json, series, steps, 0, usize::MAX);
                 json.raw(",");
             }
             json.out
@@ -158,7 +170,7 @@ impl ValueWriter {
     fn has_next(&self) -> bool {
         match &self.rest {
             Rest::Vector(samples) => samples.len() > 0,
-            Rest::Matrix(series, _) => series.len() > 0,
+            Rest::Matrix(series, ..) => series.len() > 0,
             Rest::Done => false,
         }
     }
@@ -234,23 +246,33 @@ impl Steps {
     }
 }
 
-fn write_series(json: &mut Json, series: &MatrixSeries, steps: &Steps) {
+/// Writes a series from its point `next` on. If `json` reaches `end` bytes first, returns the point to continue with.
+fn write_series(json: &mut Json, series: &MatrixSeries, steps: &Steps, mut next: usize, end: usize) -> Option<usize> {
     yield_if_due();
-    json.raw("{\"metric\":").labels(&series.labels);
-    if !series.floats.is_empty() {
-        json.raw(",\"values\":[");
-        steps.write_floats(json, &series.floats);
-        json.raw("]");
+    if next == 0 {
+        json.raw("{\"metric\":").labels(&series.labels);
     }
-    if !series.histograms.is_empty() {
-        json.raw(",\"histograms\":[");
-        for (at, histogram) in &series.histograms {
-            json.comma();
+    let floats = series.floats.len();
+    while next < points_of(series) {
+        if next < floats {
+            let part = &series.floats[next..floats.min(next + TASK_POINTS)];
+            steps.write_floats(json.raw(if next == 0 { ",\"values\":[" } else { "," }), part);
+            next += part.len();
+        } else {
+            let (at, histogram) = &series.histograms[next - floats];
+            json.raw(if next == floats { ",\"histograms\":[" } else { "," });
             write_histogram_point(json, *at, histogram);
+            next += 1;
         }
-        json.raw("]");
+        if next == floats || next == points_of(series) {
+            json.raw("]");
+        }
+        if json.out.len() >= end && next < points_of(series) {
+            return Some(next);
+        }
     }
     json.raw("}");
+    None
 }
 
 #[inline]
@@ -462,6 +484,33 @@ mod tests {
                 "{count} series of {points} points"
             );
         }
+    }
+
+    #[test]
+    fn long_series_are_split_into_pieces() {
+        let histogram = Arc::new(Histogram {
+            positive_spans: vec![Span { offset: 0, length: 160 }],
+            positive_buckets: vec![1.0; 160],
+            ..Histogram::default()
+        });
+        let counts = [(200_000, 0), (3, 1), (0, 500), (100_000, 300), (1, 0)];
+        let series = |(floats, histograms): (i64, i64)| MatrixSeries {
+            labels: labels("1"),
+            floats: (0..floats).map(|at| (at, 0.5)).collect(),
+            histograms: (0..histograms).map(|at| (at, histogram.clone())).collect(),
+        };
+        let mut json = Json::new();
+        let mut writer = ValueWriter::new(&mut json, Value::Matrix(counts.map(series).into()), b"}".to_vec());
+        while !writer.finished() {
+            let piece = writer.write_in_parallel().concat();
+            assert!(piece.len() <= 2 * PIECE_BYTES, "{} bytes", piece.len());
+            json.out.extend(piece);
+        }
+        let value: serde_json::Value = serde_json::from_slice(&json.out).unwrap();
+        let count = |points: &serde_json::Value| points.as_array().map_or(0, Vec::len) as i64;
+        let found = value["result"].as_array().unwrap().iter();
+        let found = found.map(|series| (count(&series["values"]), count(&series["histograms"])));
+        assert_eq!(Vec::from_iter(found), counts);
     }
 
     /// Parses responses recorded from a Thanos querier and writes them again; the text must be identical.

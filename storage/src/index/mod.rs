@@ -43,7 +43,7 @@ const TOC_BYTES: usize = 6 * 8 + 4;
 const SERIES_ALIGNMENT: u64 = 16;
 /// Alignment of postings lists.
 const POSTINGS_ALIGNMENT: u64 = 4;
-/// One in this many symbol or postings table offsets is kept in memory; the others are found by scanning from it.
+/// One in this many offsets of the postings table is kept in memory; the others are found by scanning from it.
 const SAMPLING: usize = 32;
 
 /// An error reading an index.

@@ -1,18 +1,21 @@
 //! The symbol table: all label names and values, sorted and deduplicated. The rest of the index refers to them by
 //! number.
 
-use super::{IndexError, SAMPLING, escapes::Escapes};
+use super::{IndexError, escapes::Escapes};
 use crate::cursor::{Cursor, checked_section};
 use std::{borrow::Cow, cell::RefCell, cmp::Ordering, ops::Range};
 
 const PART: &str = "symbol table";
 
-/// The symbol table, with the offset of every 32nd symbol kept in memory.
+/// The distance between symbols whose offsets are kept in memory. A lookup reads the lengths of those in between.
+const SAMPLING: usize = 4;
+
+/// The symbol table, with the offsets of some symbols.
 #[derive(Debug)]
 pub(super) struct Symbols {
     /// Byte range of the strings, excluding the length, count and checksum.
     content: Range<usize>,
-    /// Offset into the content of symbols 0, 32, 64, …
+    /// Offset into the content of every [`SAMPLING`]th symbol.
     samples: Vec<u32>,
     count: u32,
     escapes: Escapes,

@@ -187,7 +187,7 @@ fn series_in_different_partitions_are_not_taken_for_ha_replicas() {
 #[test]
 fn compactor_in_place_of_thanos_unites_the_partitions_of_each_copy() {
     let mut world = divided_world();
-    world.settings.copy_labels = crate::compact::CopyLabels::AsThanos;
+    world.settings.copy_labels = CopyLabels::AsThanos;
     world.compact();
     assert_eq!(raw_blocks(&world).len(), 3);
 }
