@@ -174,8 +174,9 @@ impl TenantFanout {
                 drop(sessions);
                 let has_failed = repeats.contains(&Repeat::SourceFailed);
                 if assignment.is_everything {
-                    let failures = self.failures_of(&request.matchers, request.needed())?;
-                    return Ok(PushedDown::Series(self.merge(request, &assignment, failures).await?));
+                    // The caller may have received some series in order, and a limit counts those.
+                    let set = self.merge_everything(request, has_failed).await?;
+                    return Ok(PushedDown::Series(set));
                 }
                 match self.merge(request, &assignment, failures).await {
                     Ok(set) if has_failed || self.topology.is_local() => set,

@@ -17,6 +17,18 @@ use model::{
 type Opened = Result<Box<dyn SeriesSet>, SelectError>;
 
 impl TenantFanout {
+    /// Merges all matching series of every source, without dividing blocks among the sources. With `needs_order`
+    /// the series are sorted even if the request does not ask for that.
+    pub(super) async fn merge_everything(&self, request: &SelectRequest, needs_order: bool) -> Opened {
+        let failures = self.failures_of(&request.matchers, request.needed())?;
+        let everything = Assignment::everything(&self.topology);
+        // Only the full merge applies the rule that a store gateway has no vote if a receiver has a copy.
+        if !needs_order && self.topology.can_join(request) && !everything.inputs.iter().any(|input| input.is_share) {
+            return self.merge_unless_alone(request, failures).await;
+        }
+        self.merge(request, &everything, failures).await
+    }
+
     /// Opens the sorted merge for `assignment`. `failures` has the sources that already failed when asked for their
     /// lists of blocks.
     pub(super) async fn merge(
@@ -25,10 +37,9 @@ impl TenantFanout {
         assignment: &Assignment,
         mut failures: Failures,
     ) -> Opened {
-        let (mut request, inputs) = (request.clone(), &assignment.inputs);
-        request.sorted = true;
+        let (request, inputs) = (&sorted(request), &assignment.inputs);
         let open = async |input: &Input| {
-            let mut set = self.open(input.source, input.request(&request)).await?;
+            let mut set = self.open(input.source, input.request(request)).await?;
             if !input.names_blocks() {
                 return Ok(set);
             }
@@ -59,6 +70,33 @@ impl TenantFanout {
         }))
     }
 
+    /// Merges all sources, but skips sorting if only the first has series. This matters because the first source reads
+    /// the head, which is costly to sort.
+    async fn merge_unless_alone(&self, request: &SelectRequest, mut failures: Failures) -> Opened {
+        let ordered = &sorted(request);
+        let peek = async |source: usize| {
+            let mut set = self.open(source, ordered.clone()).await?;
+            let first = set.next().await.transpose()?;
+            let is_empty = first.is_none() && set.warnings().is_empty();
+            Ok((Peeked(first).around(set), is_empty))
+        };
+        let others = (1..self.selects.len()).map(|source| (source, peek(source)));
+        let others = self.call_some(&mut failures, others.collect()).await?;
+        if others[1..]
+            .iter()
+            .all(|other| other.as_ref().is_some_and(|(_, is_empty)| *is_empty))
+        {
+            return self.read_first(request, failures).await;
+        }
+        let mut sets = Vec::from_iter(others.into_iter().map(|other| Some(other?.0)));
+        match self.open(0, ordered.clone()).await {
+            Ok(set) => sets[0] = Some(set),
+            Err(error) => failures.failed(0, error)?,
+        }
+        let merged = MergedSet::new(sets, request.limit, failures);
+        Ok(Box::new(merged.of_processes(self.topology.local_count)))
+    }
+
     /// Returns the first source's response without merging, for a read in which no other source has series.
     pub(super) async fn read_first(&self, request: &SelectRequest, mut failures: Failures) -> Opened {
         match self.open(0, request.clone()).await {
@@ -73,6 +111,13 @@ impl TenantFanout {
     async fn open(&self, source: usize, request: SelectRequest) -> Opened {
         let probe = self.trace.source(source);
         Ok(probe.set(probe.run(self.selects[source].select(request)).await?))
+    }
+}
+
+fn sorted(request: &SelectRequest) -> SelectRequest {
+    SelectRequest {
+        sorted: true,
+        ..request.clone()
     }
 }
 
