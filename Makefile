@@ -205,7 +205,7 @@ dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache,
 usage: ## what the advice on unused metrics saves, and what tracking costs (DASHBOARD is the absolute path of Grafana's Node Exporter Full; five minutes)
 	$(CARGO) test --release --test e2e usage:: -- --ignored --nocapture --test-threads 1
 
-panels: build ## CPU of 22 dashboard queries on one node, a ring and a restarted ring, beside VictoriaMetrics; then of graphs and SLO rules over a month, also beside Prometheus (a quarter of an hour)
+panels: build ## CPU of 22 dashboard queries on one node, a ring, and a ring after a restart or a cut, beside VictoriaMetrics; then of graphs and SLO rules over a month, also beside Prometheus (a quarter of an hour)
 	$(CARGO) run --release -p loadtest -- compare --dashboards --snappy patched --jitter 33 --churn 0.1
 	$(CARGO) run --release -p loadtest -- compare --history
 
