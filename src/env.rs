@@ -96,7 +96,7 @@ impl Spawn for TokioSpawn {
         self.current_runtime().spawn(task);
     }
 
-    fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
+    fn query_task(&self, name: &str, task: BoxFuture<'static, ()>) {
         tracing::trace!(name, "query task started");
         self.queries.spawn(task);
     }
@@ -106,7 +106,7 @@ impl Spawn for TokioSpawn {
     }
 
     fn query_service(&self, name: &str, task: BoxFuture<'static, ()>) {
-        self.question(name, Box::pin(supervisor::service(name.to_owned(), task)));
+        self.query_task(name, Box::pin(supervisor::service(name.to_owned(), task)));
     }
 
     fn blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
@@ -188,7 +188,7 @@ mod tests {
             there.spawn.blocking("test", Box::new(name)).await;
             let _ = ended.send(());
         };
-        env.spawn.question("test", Box::pin(question));
+        env.spawn.query_task("test", Box::pin(question));
         end.await.unwrap();
         assert_eq!(*names.lock(), vec![Some("question".to_owned()); 2]);
         queries.shutdown_background();

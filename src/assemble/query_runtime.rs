@@ -57,7 +57,7 @@ async fn run<F: Future<Output = ()> + Send + 'static>(
             rest.await;
         }
     };
-    env.spawn.question("answer", Box::pin(work));
+    env.spawn.query_task("request", Box::pin(work));
     let failed = (
         StatusCode::INTERNAL_SERVER_ERROR,
         "the query failed; see the server log\n",

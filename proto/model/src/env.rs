@@ -78,7 +78,7 @@ pub trait Spawn: Send + Sync {
     fn task(&self, name: &str, task: BoxFuture<'static, ()>);
 
     /// Spawns a task that serves a query. Writes take priority over it when CPU is scarce.
-    fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
+    fn query_task(&self, name: &str, task: BoxFuture<'static, ()>) {
         self.task(name, task);
     }
 
@@ -90,7 +90,7 @@ pub trait Spawn: Send + Sync {
 
     /// Like [`Self::service`], at the priority of queries.
     fn query_service(&self, name: &str, task: BoxFuture<'static, ()>) {
-        self.question(name, task);
+        self.query_task(name, task);
     }
 
     /// Runs blocking or CPU-heavy work on a thread reserved for such work. The future completes when the work is done.
@@ -143,8 +143,8 @@ impl Spawn for Budgeted {
         self.0.task(name, task);
     }
 
-    fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
-        self.0.question(name, task);
+    fn query_task(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.0.query_task(name, task);
     }
 
     fn service(&self, name: &str, task: BoxFuture<'static, ()>) {

@@ -42,7 +42,7 @@ impl<T: Send + 'static> Ahead<T> {
             };
             drop(sender.send(result));
         };
-        spawn.question("bucket-read-ahead", Box::pin(quota::inherit(task)));
+        spawn.query_task("bucket-read-ahead", Box::pin(quota::inherit(task)));
         self.result = Some(receiver);
         self
     }

@@ -51,7 +51,7 @@ impl Spawn for Inline {
     }
 
     /// Drops the task. A read-ahead whose task never starts is run by its consumer.
-    fn question(&self, _: &str, _: BoxFuture<'static, ()>) {}
+    fn query_task(&self, _: &str, _: BoxFuture<'static, ()>) {}
 
     fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         work();

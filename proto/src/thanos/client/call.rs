@@ -79,7 +79,7 @@ impl StoreClient {
                 routes.lock().end(&last);
             }
         };
-        env.spawn.question("read call", Box::pin(drive.in_current_span()));
+        env.spawn.query_task("read call", Box::pin(drive.in_current_span()));
         first
     }
 }

@@ -131,7 +131,7 @@ impl Server {
                 };
                 let Some(spawn) = spawn else { return work.await };
                 let (task, response) = quota::inherit(work).remote_handle();
-                spawn.question("read session", Box::pin(task));
+                spawn.query_task("read session", Box::pin(task));
                 response.await
             }
         };
